@@ -187,7 +187,8 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
         )
     yield from _loss_notes(report)
     if report.only_topic:
-        yield f"the salvage holds only the topic {report.only_topic}"
+        names = [item.topic for item in report.topics] or [report.only_topic]
+        yield f"the salvage holds only the topic{'s' if names[1:] else ''} {', '.join(names)}"
     yield from report.notes
 
 

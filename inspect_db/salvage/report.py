@@ -48,9 +48,9 @@ class _SavedGroups(NamedTuple):
 
 def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) -> Report:
     """The report about the saved partitions."""
-    plan, only_topic = directory.plan, directory.only_topic
+    plan = directory.plan
     topics = sorted({item.topic for item in partitions})
-    commits = [it for it in _list_last_commits(directory) if only_topic in {None, it.topic}]
+    commits = [it for it in _list_last_commits(directory) if directory.is_selected(it.topic)]
     notes = _list_notes(directory, partitions, commits)
     only_in_backups = list_leftovers(directory, after_filling=True, read_logs=False)
     notes += [str(item) for item in only_in_backups if item.was_removed_on_purpose]
@@ -76,7 +76,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     notes += caveats
     return Report(
         complete=all(item.complete for item in partitions),
-        only_topic=only_topic,
+        only_topic=",".join(directory.only_topics) or None,
         later_release=plan.release.formats if plan.release.age == "later" else (),
         notes=tuple(notes),
         topics=tuple(_describe_topic(directory, name) for name in topics),
@@ -123,7 +123,8 @@ def _select_groups(directory: DirectorySalvage) -> _SavedGroups:
     groups = tuple(
         item
         for item in directory.consumers.positions.groups
-        if not directory.only_topic or is_subscribed_to(item.topic, directory.only_topic)
+        if not directory.only_topics
+        or any(is_subscribed_to(item.topic, topic) for topic in directory.only_topics)
     )
     doubts = (item.inexact_reason for item in groups if item.inexact_reason)
     doubt = replay_doubt or next(doubts, None)

@@ -44,9 +44,13 @@ from inspect_db.salvage.workers import Progress
 
 
 def salvage(
-    log_dir: str, output: str, topic: str | None = None, *, fill_from: Sequence[str] = ()
+    log_dir: str,
+    output: str,
+    topic: str | Sequence[str] | None = None,
+    *,
+    fill_from: Sequence[str] = (),
 ) -> list[Salvaged]:
-    """Save the records of ``topic``, or of all application topics. Raises :class:`Failure`.
+    """Save the records of one ``topic``, of several, or of all. Raises :class:`Failure`.
 
     ``output`` is the path of a new or empty directory outside the log directory. ``fill_from`` are
     the paths of backups from which lost records are taken.
@@ -57,7 +61,7 @@ def salvage(
 def salvage_with_report(
     log_dir: str | sources.Source,
     output: str,
-    topic: str | None = None,
+    topic: str | Sequence[str] | None = None,
     *,
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
@@ -77,7 +81,7 @@ def salvage_with_report(
 def salvage_and_keep_open(
     log_dir: str | sources.Source,
     output: str,
-    topic: str | None = None,
+    topic: str | Sequence[str] | None = None,
     *,
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
@@ -96,9 +100,11 @@ def salvage_and_keep_open(
     ):
         reject_interrupted_replace(source.name, plan)
         directory = DirectorySalvage(evidence, plan, backups, topic, settings).check_journal()
-        if not directory.partitions_to_save:
-            name = log_dir if isinstance(log_dir, str) else source.name
-            raise Failure(_explain_empty_salvage(directory, name, topic))
+        name = log_dir if isinstance(log_dir, str) else source.name
+        found = {saved_topic for saved_topic, _ in directory.partitions_to_save}
+        absent = [chosen for chosen in directory.only_topics if chosen not in found]
+        if not found:
+            raise Failure(_explain_absent_topics(directory, name, absent))
         for backup in backups:
             if is_inside(output, backup.name):
                 raise Failure(f"{output} is inside a backup, and nothing may be written there")
@@ -118,15 +124,19 @@ def salvage_and_keep_open(
             raise
         notes = [f"{item.current_path} was read as {item.original}" for item in renames]
         notes += report.notes
+        if absent:
+            notes.append(_explain_absent_topics(directory, name, absent))
         if source.is_uncompressed_tar:
             notes.append(sources.PLAIN_TAR)
-        report = structs.replace(report, notes=tuple(notes))
+        report = structs.replace(
+            report, notes=tuple(notes), complete=report.complete and not absent
+        )
         finish(target, salvage_report.encode(report))
         yield report, directory
 
 
-def _explain_empty_salvage(directory: DirectorySalvage, log_dir: str, topic: str | None) -> str:
-    message = f"found no records of {topic or 'any application topic'} in {log_dir}"
+def _explain_absent_topics(directory: DirectorySalvage, log_dir: str, topics: Sequence[str]) -> str:
+    message = f"found no records of {' or '.join(topics) or 'any application topic'} in {log_dir}"
     if cause := directory.plan.first_cause:
         message += f"; {cause.path}: {cause.message}"
     if only_in_backups := list_leftovers(directory, after_filling=True):
@@ -134,4 +144,5 @@ def _explain_empty_salvage(directory: DirectorySalvage, log_dir: str, topic: str
             f"; but {only_in_backups[0]}. `inspect-db verdict` with the same --fill-from prints "
             "the command that gets it"
         )
-    return message + suggest_name(topic or "", {name for name, _ in directory.plan.partitions})
+    known = {name for name, _ in directory.plan.partitions}
+    return message + suggest_name(topics[0] if topics else "", known)

@@ -310,7 +310,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     complete: bool
-    #: The value of ``--topic``.
+    #: The values of ``--topic``, with commas between them. Every release reads ``None`` as "all".
     only_topic: str | None
     #: The signs that a later release wrote the storage.
     later_release: tuple[str, ...]

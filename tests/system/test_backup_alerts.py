@@ -108,6 +108,12 @@ def test_a_bad_run_alerts_until_the_next_good_one(tmp_path, folder, record, resu
     require_alerts(tmp_path, [before, bad, MISSED, after], checks)
 
 
+def test_the_broker_exports_the_number_of_removed_topics(tmp_path, folder):
+    record_run(folder, RunRecord(result=RunResult.GOOD, removed_topics=2))
+    (page,) = collect_pages(tmp_path, folder)
+    assert "\ncursus_backup_removed_topics 2.0" in page
+
+
 def test_the_alert_follows_real_runs_of_the_command(tmp_path, monkeypatch):
     monkeypatch.setattr(backups, "READ_INTERVAL_SECONDS", 0.1)
     log_dir, series = build_orders(tmp_path / "logs"), tmp_path / "series"

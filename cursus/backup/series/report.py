@@ -69,10 +69,7 @@ def format_success(
 
 
 def _format_partial_comparison(references: Sequence[Member]) -> Iterator[str]:
-    names = " and ".join(
-        item.name if item.grade is Grade.GOOD else f"what is left of {item.name}"
-        for item in references
-    )
+    names = " and ".join(item.name for item in references)
     yield f"The comparison with {names} shows no loss in the log directory."
     if all(item.grade is Grade.DAMAGED for item in references):
         yield "No earlier backup is intact, so that comparison was incomplete."

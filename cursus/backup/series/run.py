@@ -25,6 +25,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.free_space import is_lack_of_space
 from cursus.backup.series import checks, decisions, report, retention, status
+from cursus.backup.series.advice import Adviser, advise_on_space
 from cursus.backup.series.decisions import Check, Outcome
 from cursus.backup.series.folder import BEING_DELETED, SeriesFolder, SeriesState
 from cursus.backup.series.names import Grade, Member, format_time, list_members
@@ -43,6 +44,8 @@ _BROKER_WAIT_SECONDS: Final = 120
 #: A broker holds the lock for an instant when it looks for a killed run.
 _LOCK_ATTEMPTS: Final = 5
 _LOCK_PAUSE_SECONDS: Final = 0.05
+#: One rule can have gutted the backups of a year, and a comparison opens all of its own at once.
+_MAX_DAMAGED_REFERENCES: Final = 3
 
 #: Copies a log directory to a new path.
 MakeBackup = Callable[[str, str], Backup]
@@ -98,12 +101,8 @@ def _report_error(
     cause = describe_os_error(error, str(folder)) if isinstance(error, OSError) else str(error)
     print_line(report.format_error(cause, backup))
     if is_lack_of_space(error):
-        with suppress(OSError, LogDirectoryError):
-            good = decisions.select(list_members(folder), Grade.GOOD)
-            # Nobody may be told to delete the only backup that can still be restored.
-            while good and checks.find_change(folder / good[-1].name):
-                good.pop()
-            print_line(report.format_space_advice(good))
+        for line in advise_on_space(folder):
+            print_line(line)
 
 
 class _Run:
@@ -191,7 +190,7 @@ class _Run:
             if not (found := list(filter(None, map(self._rename_if_damaged, good)))):
                 break
             damaged += found
-        self._references = list(dict.fromkeys([*chosen, *damaged]))
+        self._references = list(dict.fromkeys([*chosen, *damaged[:_MAX_DAMAGED_REFERENCES]]))
         self._has_found_damaged_backup = bool(damaged)
 
     def _rename_if_damaged(self, member: Member) -> Member | None:
@@ -282,7 +281,7 @@ class _Run:
         self._print(report.format_success(new, self._checks, self._references, state.accepted_gaps))
         if removed:
             self._print_line(report.format_removal(removed))
-            self._advise_on_removal(is_deleting=not damaged)
+            self._print(self._adviser.advise_on_removal(is_deleting=not damaged))
         if damaged:
             return RunResult.FAILED
         self._delete_surplus(new, keepable)
@@ -300,21 +299,17 @@ class _Run:
         if count != self._record.removed_topics:
             self._write_record(removed_topics=count)
 
-    def _advise_on_removal(self, *, is_deleting: bool) -> None:
-        keep, command = self._request.find_limit(), None
-        if keep != 1 or not is_deleting:
-            command = self._format_commands(self._folder.locate(self._references)).for_missing
-        self._print(report.format_way_back(keep, command))
-
     def _delete_surplus(self, new: Member, keepable: Sequence[Member] = ()) -> None:
         if not (keep := self._request.find_limit()):
             return
         surplus = decisions.choose_deletions(self._earlier, new, keep, self._references, keepable)
         # After a second loss, a suspect backup can be the only one that has the records.
         compares = bool(surplus) and new.grade is Grade.SUSPECT
-        from_new = self._count_restorable([new]) if compares else None
+        from_new = self._adviser.count_restorable([new]) if compares else None
         for old in surplus:
-            if compares and decisions.restores_more(self._count_restorable([old]), from_new):
+            if compares and decisions.restores_more(
+                self._adviser.count_restorable([old]), from_new
+            ):
                 self._has_spared_backup = True
                 self._print_line(f"Kept {old.name}, which may have data that was lost since.")
             else:
@@ -323,12 +318,9 @@ class _Run:
                 self._print_line(f"Deleted {old.name}.")
 
     def _advise_on_damage(self, *, lacks_records: bool) -> None:
-        sources = decisions.choose_sources(self._earlier, self._references)
-        has_changes = any(check.changed for check in self._checks)
-        commands = self._format_commands(self._folder.locate(sources))
-        lacks_records |= any(check.lacks_records for check in self._checks)
-        self._print(commands.select(lacks_records=lacks_records, has_changes=has_changes))
-        self._print(report.format_way_to_new_series(self._request))
+        self._print(
+            self._adviser.advise_on_damage(self._earlier, self._checks, lacks_records=lacks_records)
+        )
 
     def _begin_series(self, new: Member) -> Grade:
         gaps = decisions.collect_gaps(self._checks)
@@ -341,7 +333,7 @@ class _Run:
             return grade
         old_series = self._folder.locate_old_series(new)
         if sources := [item for item in self._earlier if not item.is_foreign]:
-            self._advise_on_old_series(new, sources, old_series)
+            self._print(self._adviser.advise_on_old_series(new, sources))
         self._print(report.format_uncompared(list(self._folder.list_old_series())))
         # Even a foreign entry would make the new series suspect, if it is named so.
         old = [it for it in self._earlier if not it.is_foreign or it.grade is Grade.SUSPECT]
@@ -351,37 +343,9 @@ class _Run:
         self._print(report.format_new_series(new, gaps, len(old), old_series))
         return grade
 
-    def _advise_on_old_series(self, new: Member, sources: Sequence[Member], parent: Path) -> None:
-        """Say what the ``sources`` could still restore, once they are in ``parent``."""
-        found = self._count_restorable(sources)
-        paths = [parent / item.name for item in sources]
-        if found and (found.has_more or found.has_removed):
-            # Only the new backup can prove that they predate a recovery. It is not always passed,
-            # because it would outvote them about a changed record.
-            with_new = self._count_restorable([*sources, new])
-            if with_new and with_new.has_superseded:
-                found = with_new
-                paths.append(self._folder.path / format_time(new.time))
-        self._print(report.format_restorable(found, self._format_commands(paths)))
-
-    def _count_restorable(self, members: Sequence[Member]) -> decisions.Restorable | None:
-        if self._settings is None:
-            return None
-        return checks.count_restorable(self._settings, self._folder.locate(members))
-
-    def _format_commands(self, sources: Sequence[Path]) -> report.Commands:
-        """Format the verdicts to run, for backups that have these paths by then."""
-        request = self._request
-        config = request.config_file
-        # The inspector ignores variables, and a repair shell does not have the broker's.
-        if self._settings and not request.has_complete_config_file():
-            config = str(self._folder.write_settings(self._settings))
-        names = {item.name for item in self._references}
-        references = [path for path in sources if path.name in names] or sources[:1]
-        return report.Commands(
-            report.format_verdict_command(request.log_dir, config, sources),
-            report.format_verdict_command(request.log_dir, config, references),
-        )
+    @property
+    def _adviser(self) -> Adviser:
+        return Adviser(self._request, self._folder, self._settings, self._references)
 
     def _write_record(self, **changes: Any) -> None:
         self._record = structs.replace(self._record, **changes)

@@ -1,0 +1,85 @@
+"""Work out what an operator can do after a run, and the commands for that. ``report`` words it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cursus.backup.series import checks, decisions, report
+from cursus.backup.series.decisions import Check, Restorable
+from cursus.backup.series.folder import SeriesFolder
+from cursus.backup.series.names import Grade, Member, format_time, list_members
+from cursus.backup.series.request import Request
+from cursus.evidence.directory import LogDirectoryError
+
+
+def advise_on_space(folder: Path) -> Iterator[str]:
+    """Say how to make room, without giving up the last backup that can be restored."""
+    with suppress(OSError, LogDirectoryError):
+        good = decisions.select(list_members(folder), Grade.GOOD)
+        while good and checks.find_change(folder / good[-1].name):
+            good.pop()
+        yield report.format_space_advice(good)
+
+
+@dataclass(frozen=True, slots=True)
+class Adviser:
+    """The advice of a run that has made its checks. Invalid ``settings`` are ``None``."""
+
+    request: Request
+    folder: SeriesFolder
+    settings: Mapping[str, Any] | None
+    references: Sequence[Member]
+
+    def advise_on_damage(
+        self, earlier: Sequence[Member], results: Sequence[Check], *, lacks_records: bool
+    ) -> Iterator[str]:
+        """Yield the verdicts to run after a suspect backup, and how the failures end."""
+        sources = decisions.choose_sources(earlier, self.references)
+        yield from self._format_commands(self.folder.locate(sources)).select(
+            lacks_records=lacks_records or any(check.lacks_records for check in results),
+            has_changes=any(check.changed for check in results),
+        )
+        yield from report.format_way_to_new_series(self.request)
+
+    def advise_on_removal(self, *, is_deleting: bool) -> Iterator[str]:
+        """Say how, and for how long, a deleted topic can be restored."""
+        keep, command = self.request.find_limit(), None
+        if keep != 1 or not is_deleting:
+            command = self._format_commands(self.folder.locate(self.references)).for_missing
+        return report.format_way_back(keep, command)
+
+    def advise_on_old_series(self, new: Member, sources: Sequence[Member]) -> Iterator[str]:
+        """Say what the ``sources`` could still restore, once a series has begun with ``new``."""
+        found = self.count_restorable(sources)
+        paths = [self.folder.locate_old_series(new) / item.name for item in sources]
+        if found and (found.has_more or found.has_removed):
+            # Only the new backup can prove that they predate a recovery. It is not always passed,
+            # because it would contradict them about a changed record.
+            with_new = self.count_restorable([*sources, new])
+            if with_new and with_new.has_superseded:
+                found = with_new
+                paths.append(self.folder.path / format_time(new.time))
+        return report.format_restorable(found, self._format_commands(paths))
+
+    def count_restorable(self, members: Sequence[Member]) -> Restorable | None:
+        """Count what a recovery with these backups could bring back. ``None`` means unknown."""
+        if self.settings is None:
+            return None
+        return checks.count_restorable(self.settings, self.folder.locate(members))
+
+    def _format_commands(self, sources: Sequence[Path]) -> report.Commands:
+        """Format the verdicts to run, for backups that have these paths by then."""
+        log_dir, config = self.request.log_dir, self.request.config_file
+        # The inspector ignores variables, and a repair shell does not have the broker's.
+        if self.settings and not self.request.has_complete_config_file():
+            config = str(self.folder.write_settings(self.settings))
+        names = {item.name for item in self.references}
+        references = [path for path in sources if path.name in names] or sources[:1]
+        return report.Commands(
+            report.format_verdict_command(log_dir, config, sources),
+            report.format_verdict_command(log_dir, config, references),
+        )

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from server.running import accepts_clients, free_port, wait_for
 from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
 
@@ -46,7 +47,7 @@ def work(tmp_path, monkeypatch):
 
 def commands(heading):
     section = RUNBOOK.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
-    return re.findall(r"^    (\S.*)", section, re.MULTILINE)
+    return re.findall(r"^    +(\S.*)", section, re.MULTILINE)
 
 
 def shell(*lines, **variables):
@@ -104,6 +105,36 @@ def test_a_move_to_a_new_host_keeps_records_and_offsets():
     shell(*unpack, dir="new/log", work="new")
     with serving("new/log") as client:
         goes_on(client)
+
+
+@pytest.mark.parametrize("config", ["broker.json", ""])
+def test_a_trial_cannot_reach_the_original_and_keeps_its_retention(tmp_path, config):
+    def read_original():
+        return {path: path.read_bytes() for path in Path("log").rglob("*") if path.is_file()}
+
+    take_orders("log")
+    with max(Path("log/orders").glob("*.log")).open("ab") as segment:
+        segment.write(b"\0\0\0\x3ftorn")
+    os.symlink("log", "link")  # `cp -a` would copy only this link
+    before, port = read_original(), free_port()
+    settings = {"log_dir": "log", "log_retention_hours": 777, "advertised_broker_port": free_port()}
+    Path("broker.json").write_text(json.dumps(settings))
+    variables = {"dir": "link", "work": str(tmp_path), "config": config, "LOG_DIR": "log"}
+    variables |= {"CONFIG_PATH": "broker.json", "LOG_RETENTION_BYTES": "88888888"}
+    variables["PATH"] = f"{sys.prefix}/bin:{os.defpath}"
+    script = "\n".join(commands("Try a start on a copy"))
+    script = re.sub(r"19\d+", lambda it: str(port if it[0] == "19000" else free_port()), script)
+    words = ["bash", "-c", script.replace("cursus serve", "exec cursus serve")]
+    with subprocess.Popen(words, env=variables, stderr=subprocess.PIPE, text=True) as trial:
+        try:
+            wait_for(lambda: trial.poll() is not None or accepts_clients(port), 100)
+            with Client(f"127.0.0.1:{port}") as client:
+                goes_on(client)
+        finally:
+            trial.terminate()
+        log = trial.stderr.read()
+    assert read_original() == before
+    assert re.search(r"retention.hours\W+777.*retention.bytes\W+88888888", log, re.DOTALL)
 
 
 def test_a_group_gets_corrected_records_instead_of_bad_ones():

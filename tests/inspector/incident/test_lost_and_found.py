@@ -3,9 +3,11 @@
 import json
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
+from support.bank import Bank
 from support.operator_site import make_names
 
 from cursus import layout
@@ -16,7 +18,9 @@ pytestmark = [
 ]
 RUNBOOK = (Path(__file__).resolve().parents[3] / "docs/runbook.md").read_text()
 SECTION = RUNBOOK.partition("## Look in lost+found")[2].partition("\n## ")[0]
-FETCH, COPY, LIST, PUT_BACK, EXPORT, FIND_ENDS, INSTALL = re.findall(r"(?:\n    .*)+", SECTION)
+BLOCKS = re.findall(r"(?:\n    .*)+", SECTION)
+FETCH, COPY, LIST_DIRECTORIES, MOVE, COMPARE, SALVAGE = BLOCKS[:6]
+LIST, PUT_BACK, EXPORT, SHOW_ENDS, FIND_ENDS, INSTALL = BLOCKS[6:]
 BLOCK = 4096
 
 
@@ -33,7 +37,7 @@ def zero_directories_and_check(site, *topics):
 
 
 def follow(site, commands, allowed=(0,), **variables):
-    variables |= {"dir": site.logs, "mount_point": site.logs, "work": site.work}
+    variables = {"dir": site.logs, "mount_point": site.logs, "work": site.work} | variables
     assignments = "".join(f"{name}='{value}'\n" for name, value in variables.items())
     return site.run(f"set -e\n{assignments}{commands}", allowed)
 
@@ -93,3 +97,78 @@ def test_the_runbook_brings_back_the_lost_records_and_no_others(site, topics):
     assert site.read("orders") == make_names("o", 25, 10)
     assert site.read("orders", "billing") == make_names("o", 25, 18)
     assert site.read("prices") == ([] if "prices" in topics else make_names("p", 4))
+
+
+def lose_directories(site, *faults):
+    """Damage a disk with ``logs`` and ``decoys``, and follow the runbook up to its list.
+
+    Return a function that runs further commands, and the listed names with their paths.
+    """
+    site.run("mkdir disk && mv logs decoys disk && /sbin/mke2fs -q -t ext4 -d disk image 64M")
+    for fault in faults:
+        site.run(f"/sbin/debugfs -w -R '{fault}' image")
+    site.run("/sbin/e2fsck -fy image", (1,))
+    site.run("mkdir after 'my work' && /sbin/debugfs -R 'rdump / after' image")
+    site.run("mv after/logs . || mkdir logs")
+    run = partial(follow, site, mount_point="after", work=site.work / "my work", backup="backup")
+    run(FETCH)
+    run(COPY, (0, 1, 5))
+    return run, re.findall(r'name="(.*)" (.*)', run(LIST_DIRECTORIES))
+
+
+def is_accepted(run):
+    output = run(f"{COMPARE} --config cursus.json && echo 0 || echo $?")
+    return output.split()[-1] in "03" and "inspect-db salvage" not in output
+
+
+def tear_tail(directory):
+    with max(directory.glob("*.log")).open("ab") as segment:
+        segment.write(b"\0\0\0\x3fabc")
+
+
+@pytest.mark.parametrize(
+    ("faults", "count"),
+    [
+        (["unlink /logs/balances", "unlink /logs/transfers", "unlink /decoys/backup/balances"], 2),
+        (["unlink /logs", "unlink /decoys/backup"], 1),
+        (["clri /logs", "unlink /decoys/backup/transfers"], 5),
+    ],
+    ids=["topics", "entry of the log directory", "inode of the log directory"],
+)
+def test_whole_directories_come_back_but_not_those_of_the_last_backup(site, faults, count):
+    bank = Bank(site)
+    bank.pass_day()
+    site.run("cursus backup --log-dir logs -o backup && mkdir decoys && cp -a backup decoys")
+    ledger = bank.pass_day()
+    tear_tail(site.logs / "transfers")  # fsck usually follows a crash
+    run, listing = lose_directories(site, *faults)
+    assert "Look in lost+found" in site.verdict("--fill-from backup --json")
+    assert len(listing) == len(dict(listing)) == count
+    for name, found in listing:
+        run(MOVE, name=name, found=found)
+    run('[ -e "$work/copy/first" ] || cp -a backup/first "$work/copy"')  # nobody has written to it
+    assert is_accepted(run)
+    assert re.search(rf"balances\W+0\W+{2 * len(ledger.transfers)}\b", run(SHOW_ENDS))
+    run(INSTALL)
+    site.run("systemctl start cursus")
+    bank.check(ledger)
+
+
+@pytest.mark.parametrize("is_earlier_life", [True, False])
+def test_an_outdated_directory_is_only_exported(site, is_earlier_life):
+    site.create("prices", cleanup_policy="compact")
+    site.send("prices", outdated := make_names("old", 9))
+    site.run("mkdir decoys && cp -a logs/prices decoys")
+    tear_tail(site.work / "decoys/prices")  # the exit code for a crash must not hide the loss
+    if is_earlier_life:
+        with site.storage() as storage:
+            storage.delete_topic("prices")
+        site.create("prices", cleanup_policy="compact")
+    site.send("prices", make_names("new", 4))
+    site.run("cursus backup --log-dir logs -o backup")
+    run, [(name, found)] = lose_directories(site, "clri /logs/prices", "unlink /decoys/prices")
+    run(MOVE, name=name, found=found)
+    assert not is_accepted(run)
+    run(SALVAGE, (0, 3))
+    lines = run('cat "$work"/export/prices-*.jsonl').splitlines()
+    assert [json.loads(line)["value"] for line in lines] == outdated

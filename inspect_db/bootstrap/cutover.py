@@ -35,7 +35,7 @@ START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.
 _BUILT: Final = PlannedStep("build", "Already done.")
 _NEW_BACKUP: Final = PlannedStep(
     "backup",
-    "Take a new backup, because older ones no longer match. For a nightly one, add `--new-series`.",
+    "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`.",
 )
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (

@@ -243,7 +243,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            The last backup run has made no good backup. Its result is {{ $labels.result }}.
+            The last backup run has failed. Its result is {{ $labels.result }}.
           description: >-
             Read the output of that run. If the result is suspect, a check has found damaged or
             missing data, so keep the older backups. See
@@ -279,13 +279,29 @@ groups:
             Check the mount and the permissions of backup_series_dir. The log of the broker has the
             error, unless the folder hangs.
 
-      - alert: CursusCertificateExpires
+      - alert: CursusTopicRemoved
         expr: >-
-          last_over_time(cursus_tls_certificate_expiry_timestamp_seconds[10m]) - time() < 14 * 86400
+          last_over_time(cursus_backup_removed_topics[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: >-
-            A TLS certificate of the broker expires within two weeks, or has expired.
+            A topic was deleted, truncated or created again between the last two good backups.
+          description: >-
+            The output of the last good run names the topic. If that was a mistake, restore the
+            topic before `--keep` deletes its last copy. The next good backup ends this alert. See
+            docs/backup.md#deleting-old-backups.
+
+      # A short-lived certificate is usually renewed when a third of its lifetime is left.
+      - alert: CursusCertificateExpires
+        expr: >-
+          last_over_time(cursus_tls_certificate_expiry_timestamp_seconds[10m]) - time() < 14 * 86400
+          unless last_over_time(cursus_tls_certificate_expiry_timestamp_seconds[10m]) - time()
+            > last_over_time(cursus_tls_certificate_lifetime_seconds[10m]) / 4
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A TLS certificate of the broker has expired, or has less than two weeks and less than a
+            quarter of its lifetime left.
           description: >-
             Renew the certificate and its chain in tls_cert_path, and send the broker SIGHUP. If
             this alert stays, look for a failed reload in the log of the broker.

@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
+from typing import Final
 
 from cursus.settings.table import Config, ConfigError
+
+#: OpenSSL's reasons for a wrong format or order. Others, such as a weak key, explain themselves.
+_LAYOUT_REASONS: Final = (None, "PEM_LIB", "KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
 def load_tls_context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -> ssl.SSLContext:
@@ -37,5 +41,11 @@ def load_tls_context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -
                 "wrong; `openssl pkey -in KEY -out NEW` writes a key without one"
             ) from error
         files = f"{config.tls_cert_path} and {config.tls_key_path}"
-        raise ConfigError(f"{files} are not a usable certificate and key: {error}") from error
+        message = f"{files} are not a usable certificate and key: {error}"
+        if isinstance(error, ssl.SSLError) and error.reason in _LAYOUT_REASONS:
+            message += (
+                "; both files must be PEM in ASCII, with each -----BEGIN on a new line, and the "
+                "certificate that belongs to the key must come first"
+            )
+        raise ConfigError(message) from error
     return tls_context

@@ -16,6 +16,7 @@ from support.certificates import certificate
 
 from cursus.server.network.tls import Certificate
 from cursus.settings.load import load
+from cursus.settings.table import ConfigError
 
 
 def ask_openssl_for_expiry(path):
@@ -28,11 +29,12 @@ def make_settings(chain, key):
 
 
 @needs_promtool
-def test_the_alert_begins_two_weeks_before_and_ends_with_a_successful_reload(tmp_path, caplog):
+@pytest.mark.parametrize(("days", "hours"), [(60, 14 * 24), (1, 6)])
+def test_the_alert_begins_in_time_and_ends_with_a_successful_reload(tmp_path, caplog, days, hours):
     caplog.set_level("INFO")
-    chain, key = certificate(tmp_path, "old", days=15)
+    chain, key = certificate(tmp_path, "old", days=days)
     new_chain, new_key = certificate(tmp_path, "new", days=90)
-    start = ask_openssl_for_expiry(chain) - 14 * 86400 - 30
+    start = ask_openssl_for_expiry(chain) - hours * 3600 - 30
     pages = []
 
     async def renew(process):
@@ -67,6 +69,27 @@ def test_a_chain_expires_with_its_first_certificate_even_from_a_pipe(tmp_path, d
     with subprocess.Popen(["cat", leaf, issuer], stdout=subprocess.PIPE) as cat:
         served = Certificate(load(make_settings(f"/dev/fd/{cat.stdout.fileno()}", key)).config)
     assert served.expires_at == ask_openssl_for_expiry([leaf, issuer][first])
+    assert served.lifetime == pytest.approx(5 * 86400, abs=1)
+
+
+def test_a_wrong_layout_is_explained_and_a_skipped_certificate_gets_a_warning(tmp_path, caplog):
+    chain, key = certificate(tmp_path, "leaf")
+    leaf, issuer = chain.read_bytes(), certificate(tmp_path, "issuer")[0].read_bytes()
+    config = load(make_settings(chain, key)).config
+    served = Certificate(config)
+    der, utf16 = ssl.PEM_cert_to_DER_cert(leaf.decode()), leaf.decode().encode("utf-16")
+    for wrong in (b"", der, utf16, key.read_bytes(), leaf.strip() + issuer, issuer + leaf):
+        chain.write_bytes(wrong)
+        with pytest.raises(ConfigError, match=r"must be PEM .* must come first"):
+            Certificate(config)
+    for between, warns in {"\n\ufeff": True, "\n": False, "  ": True, "# ": False}.items():
+        caplog.clear()
+        chain.write_bytes(leaf + between.encode() + issuer)
+        served.reload(config)
+        assert ("was skipped" in caplog.text) == warns, between
+    chain.unlink()
+    with pytest.raises(ConfigError, match=r"No such file or directory$"):
+        Certificate(config)
 
 
 def test_a_broker_starts_with_an_expired_certificate_and_warns(tmp_path, caplog):

@@ -130,6 +130,8 @@ METRICS: Final[Mapping[str, str]] = {
     "backup and the one before it, even if they were created again.",
     "cursus_tls_certificate_expiry_timestamp_seconds": "Unix time at which the certificate in use "
     "expires, or another one of its chain if that is earlier. There is no series without TLS.",
+    "cursus_tls_certificate_lifetime_seconds": "Total period of validity of the certificate that "
+    "expires first. There is no series without TLS.",
     "cursus_distribution_enabled": "Always 0, because this broker is not part of a cluster.",
     "cursus_broker_client_connections": "Connections since startup.",
     "cursus_broker_client_connections_active": "Connections that are open.",
@@ -461,6 +463,8 @@ class _MetricsPage:
         families += _backup_metrics(self._backups)
         expiry = self._certificate.expires_at if self._certificate is not None else None
         families.append(_single_gauge("cursus_tls_certificate_expiry_timestamp_seconds", expiry))
+        lifetime = self._certificate.lifetime if self._certificate is not None else None
+        families.append(_single_gauge("cursus_tls_certificate_lifetime_seconds", lifetime))
 
         async def pieces() -> AsyncIterator[bytes]:
             if rows is not None:

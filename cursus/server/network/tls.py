@@ -14,11 +14,14 @@ from __future__ import annotations
 import getpass
 import logging
 import os
+import re
 import select
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from cursus.settings.certificate import load_tls_context
 from cursus.settings.table import Config, ConfigError
@@ -30,6 +33,13 @@ _PIPE_SECONDS: Final = 2.0
 _STDIN: Final = 0
 #: Enough for TLS 1.2, and for TLS 1.3 with a second hello.
 _HANDSHAKE_ROUNDS: Final = 3
+#: The first line of a certificate, also behind characters that an editor does not show.
+_BEGIN: Final = re.compile(rb"^(?:\xef\xbb\xbf|[ \t])*-----BEGIN CERTIFICATE-----", re.MULTILINE)
+
+
+class _Validity(NamedTuple):
+    expires_at: int
+    lifetime: int
 
 
 def require_regular_files(*paths: str) -> None:
@@ -39,8 +49,16 @@ def require_regular_files(*paths: str) -> None:
             raise ConfigError(f"{path} is not a regular file, so it is read only at startup")
 
 
-def _read_expiry(context: ssl.SSLContext) -> int | None:
-    """Return the Unix time at which the first certificate of the served chain expires, if known.
+def _count_certificates(path: str) -> int:
+    """Return the number of certificates that a person sees in a file, or 0 for a pipe."""
+    try:
+        return len(_BEGIN.findall(Path(path).read_bytes())) if os.path.isfile(path) else 0
+    except OSError:
+        return 0
+
+
+def _read_chain(context: ssl.SSLContext) -> list[_Validity]:
+    """Return the validity of each certificate that is served, or nothing if that is unknown.
 
     A context does not show its certificates, and their file may be a pipe or already replaced. So
     this function gets them as a client does, with a handshake in memory.
@@ -56,10 +74,14 @@ def _read_expiry(context: ssl.SSLContext) -> int | None:
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
         # The public method needs Python 3.13, and does not decode the certificates.
-        chain = client._sslobj.get_unverified_chain() or ()
-        return min(ssl.cert_time_to_seconds(item.get_info()["notAfter"]) for item in chain)
+        chain = []
+        for item in client._sslobj.get_unverified_chain() or ():
+            info = item.get_info()
+            start, end = (ssl.cert_time_to_seconds(info[key]) for key in ("notBefore", "notAfter"))
+            chain.append(_Validity(end, end - start))
     except (ssl.SSLError, ValueError, AttributeError):
-        return None  # a metric must not prevent a start
+        return []  # a metric must not prevent a start
+    return chain
 
 
 class Certificate:
@@ -67,14 +89,31 @@ class Certificate:
 
     def __init__(self, config: Config) -> None:
         self._pass_phrase = b""
-        self.context = load_tls_context(config, self._read_pass_phrase) if config.use_tls else None
+        self.context: ssl.SSLContext | None = None
         #: The Unix time at which the first certificate of the chain in use expires.
-        self.expires_at = _read_expiry(self.context) if self.context is not None else None
+        self.expires_at: int | None = None
+        #: The seconds for which that certificate was issued.
+        self.lifetime: int | None = None
+        self._is_incomplete = False
+        if config.use_tls:
+            self._load(config, self._read_pass_phrase)
+
+    def _load(self, config: Config, pass_phrase: Callable[[], bytes]) -> None:
+        self.context = load_tls_context(config, pass_phrase)
+        chain = _read_chain(self.context)
+        self.expires_at, self.lifetime = min(chain) if chain else (None, None)
+        self._is_incomplete = 0 < len(chain) < _count_certificates(config.tls_cert_path)
 
     def warn_if_expired(self) -> None:
-        """Log a warning if clients will reject the certificate because of its age."""
+        """Log a warning if clients will reject the certificate because of its age or its chain."""
         if self.context is None:
             return
+        if self._is_incomplete:
+            log.warning(
+                "a certificate in tls_cert_path was skipped, so clients may fail to verify the "
+                "chain; remove byte order marks and the spaces at the start of lines, and send "
+                "the broker SIGHUP"
+            )
         if self.expires_at is None:
             log.warning("the expiry of the TLS certificate cannot be read, so no alert covers it")
         elif self.expires_at < time.time():
@@ -99,10 +138,9 @@ class Certificate:
             return
         try:
             require_regular_files(config.tls_cert_path, config.tls_key_path)
-            self.context = load_tls_context(config, lambda: self._pass_phrase)
+            self._load(config, lambda: self._pass_phrase)
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:
-            self.expires_at = _read_expiry(self.context)
             log.info("the certificate was reloaded; new connections use it")
         self.warn_if_expired()

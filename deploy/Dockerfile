@@ -11,22 +11,25 @@ RUN python -m venv /opt/cursus \
 FROM python:3.11-slim
 # A new volume takes the owner of the folder on which it is mounted. The second folder is no VOLUME,
 # because `docker run --rm` would delete an unnamed one, and the only copy of the old files with it.
-RUN useradd --system --uid 10001 --home-dir /nonexistent --shell /usr/sbin/nologin cursus \
+# Earlier images ran in group 999. The user stays a member, so it can read files of that group.
+RUN groupadd --gid 10001 cursus \
+    && groupadd --non-unique --gid 999 cursus-old \
+    && useradd --uid 10001 --gid 10001 --groups cursus-old \
+        --home-dir /nonexistent --shell /usr/sbin/nologin cursus \
     && install -d -o cursus -g cursus -m 0750 /var/lib/cursus /var/backups/cursus
 COPY --from=build /opt/cursus /opt/cursus
+COPY --chown=cursus deploy/health_check.py /opt/cursus/
+# glibc's caches for threads split the heap, so that memory would creep upwards under load.
 ENV PATH=/opt/cursus/bin:$PATH \
     LOG_DIR=/var/lib/cursus \
     BACKUP_SERIES_DIR=/var/backups/cursus \
+    GLIBC_TUNABLES=glibc.malloc.tcache_count=0 \
     PYTHONDONTWRITEBYTECODE=1
+# With a group here, Docker would drop the user's other groups.
 USER 10001
 VOLUME /var/lib/cursus
 EXPOSE 9000 9080 9100
-# Use /ready, because /live returns status 200 even if the broker refuses its log directory.
-# Unlike urllib, http.client ignores http_proxy, which Docker can set in every container.
-HEALTHCHECK --interval=10s --timeout=3s --start-period=60s CMD ["python", "-c", \
-    "import http.client, os, sys; \
-    port = int(os.environ.get('HEALTH_CHECK_PORT') or 9080); \
-    health = http.client.HTTPConnection('127.0.0.1', port, timeout=2); \
-    health.request('GET', '/ready'); sys.exit(health.getresponse().status != 200)"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=60s \
+    CMD ["python", "/opt/cursus/health_check.py"]
 ENTRYPOINT ["cursus"]
 CMD ["serve"]

@@ -35,11 +35,18 @@ spec:
     spec:
       # After damage, each retry would only add another suspect backup.
       backoffLimit: 0
+      # A job whose pod cannot start would block all later nights, so it fails after 23 hours. This
+      # ends kubectl, but `cursus backup` does not stop when it loses its reader.
+      activeDeadlineSeconds: 82800
       template:
         spec:
           serviceAccountName: cursus-backup
           restartPolicy: Never
-          securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001}
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 10001
+            runAsGroup: 10001
+            seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
               image: registry.example.com/kubectl

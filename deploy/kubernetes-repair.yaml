@@ -16,6 +16,7 @@ spec:
     runAsGroup: 10001
     fsGroup: 10001
     fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
   containers:
     - name: repair
       image: registry.example.com/cursus

@@ -56,6 +56,7 @@ spec:
         fsGroup: 10001
         # Otherwise every start changes the modes of all files, also in read-only archives.
         fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: cursus
           image: registry.example.com/cursus

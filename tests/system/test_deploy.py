@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -22,6 +22,7 @@ from cursus.settings.load import load
 from cursus.settings.table import Config, ConfigError
 
 ROOT = Path(__file__).resolve().parents[2]
+HEALTH_CHECK = str(ROOT / "deploy" / "health_check.py")
 
 
 def test_the_example_configuration_is_accepted() -> None:
@@ -73,18 +74,38 @@ def test_the_units_are_accepted(tmp_path: Path) -> None:
 
 
 def test_the_health_check_of_the_image_asks_the_broker_itself(tmp_path: Path) -> None:
-    text = (ROOT / "deploy" / "Dockerfile").read_text("utf-8").replace("\\\n", "")
-    _, *words = json.loads(re.findall(r"^HEALTHCHECK .*? CMD (.*)", text, re.MULTILINE)[0])
-
     async def look(process) -> None:
         port, proxy = str(process.config.health_check_port), f"http://127.0.0.1:{free_port()}"
         env = os.environ | {"HEALTH_CHECK_PORT": port, "http_proxy": proxy, "no_proxy": ""}
         for phase, status in ((Phase.SERVING, 0), (Phase.STOPPING, 1)):
             process.readiness.phase = phase
-            check = await asyncio.create_subprocess_exec(sys.executable, *words, env=env)
+            check = await asyncio.create_subprocess_exec(sys.executable, HEALTH_CHECK, env=env)
             assert await check.wait() == status
 
     run_process(tmp_path / "logs", look)
+
+
+@pytest.mark.parametrize(
+    ("variable", "text", "port"),
+    [
+        ("", "health_check_port: 81", 81),
+        ("82", "health_check_port: 81", 82),
+        ("", "health_check_port: 81\nuse_tls: perhaps", 81),
+        ("", "log_format: json", 9080),
+        ("", "half: [an edit", 9080),
+    ],
+)
+def test_the_health_check_finds_its_port(tmp_path, monkeypatch, variable, text, port) -> None:
+    (tmp_path / "cursus.yaml").write_text(text)
+    monkeypatch.setenv("CONFIG_PATH", str(tmp_path / "cursus.yaml"))
+    monkeypatch.setenv("HEALTH_CHECK_PORT", variable)
+    assert runpy.run_path(HEALTH_CHECK)["find_port"]() == port
+
+
+def test_the_builder_gets_exactly_what_the_image_copies() -> None:
+    copied = re.findall(r"(?m)^COPY (?:--chown\S+ )?(\w.*) \S+$", read_shipped("Dockerfile"))
+    permitted = re.findall(r"(?m)^!(.*)", (ROOT / ".dockerignore").read_text("utf-8"))
+    assert sorted(permitted) == sorted(" ".join(copied).split())
 
 
 def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
@@ -99,6 +120,10 @@ def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
     assert [it["persistentVolumeClaim"]["claimName"] for it in broker["volumes"][:2]] == claims
     image = (ROOT / "deploy" / "Dockerfile").read_text("utf-8")
     assert f"\nUSER {broker['securityContext']['runAsUser']}\n" in image
+    group = broker["securityContext"]["runAsGroup"]
+    assert re.search(r"useradd .*--gid (\d+)", image)[1] == str(group)
+    assert f"install -D -m 0640 -g {group} " in read_shipped("README.md")
+    assert broker["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
     paths = " ".join(it["mountPath"] for it in broker["containers"][0]["volumeMounts"][:2])
     assert f"-o cursus -g cursus -m 0750 {paths}\n" in image
 
@@ -127,6 +152,8 @@ def test_the_timers_of_containers_run_the_commands_of_the_page() -> None:
         assert command.endswith("--series /var/backups/cursus --keep 2")
         assert f"\n    {command}\n" in read_shipped("README.md")
     assert job["spec"]["concurrencyPolicy"] == "Forbid"
+    assert 20 * 3600 < job["spec"]["jobTemplate"]["spec"]["activeDeadlineSeconds"] < 24 * 3600
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
     assert [it["resourceNames"] for it in role["rules"]] == [["cursus-0"], ["cursus-0"]]
     assert (
         pod["serviceAccountName"] == binding["subjects"][0]["name"] == account["metadata"]["name"]

@@ -22,7 +22,10 @@ from support.wheel import ROOT, built_wheel
 
 DEPLOY = ROOT / "deploy"
 LOG_DIR, BACKUPS = "/var/lib/cursus", "/var/backups/cursus"
-UID = int(re.search(r"^USER (\d+)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)[1])
+_DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
+UID = int(re.search(r"^USER (\d+)$", _DOCKERFILE, re.MULTILINE)[1])
+GID = int(re.search(rf"useradd --uid {UID} --gid (\d+)", _DOCKERFILE)[1])
+GROUPS = ",".join(re.findall(r"groupadd .*--gid (\d+)", _DOCKERFILE))
 IS_ROOT = os.geteuid() == 0
 _SECONDS = 180
 _END = re.compile(rb"\n@@ (\d+)\n\Z")
@@ -88,12 +91,12 @@ class Host:
         self.etc = self.folder / "etc"
         self.etc.mkdir()
         self.etc.chmod(0o755)
-        named = f"cursus:x:{UID}:{UID}::/nonexistent:/usr/sbin/nologin\n" * (not self.container)
+        named = f"cursus:x:{UID}:{GID}::/nonexistent:/usr/sbin/nologin\n" * (not self.container)
         self.write("passwd", f"root:x:0:0::/root:/bin/sh\n{named}")
         for volume in self.volumes.values():
             volume.mkdir(0o750)
             if IS_ROOT:
-                os.chown(volume, UID, UID)
+                os.chown(volume, UID, GID)
         if self.fuse:
             require([*self._mounting(), "true"], ("bindfs", "bindfs"))
 
@@ -109,7 +112,7 @@ class Host:
         """As Kubernetes does for ``fsGroup``."""
         for volume in self.volumes.values():
             if IS_ROOT:
-                os.chown(volume, 0, UID)
+                os.chown(volume, 0, GID)
             volume.chmod(0o2775)
 
     def _mounting(self):
@@ -135,9 +138,9 @@ class Host:
             words += ["--setenv", name, value]
         words += ["--remount-ro", "/", *["--unshare-pid"] * self.container]
         if IS_ROOT:
-            words += ["setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups"]
+            words += ["setpriv", f"--reuid={UID}", f"--regid={GID}", f"--groups={GROUPS}"]
         else:
-            words += ["--unshare-user", "--uid", UID, "--gid", UID]
+            words += ["--unshare-user", "--uid", UID, "--gid", GID]
         return Shell([*(self._mounting() if self.fuse else ()), *words, "sh"], terminal)
 
 

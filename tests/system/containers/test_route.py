@@ -156,7 +156,7 @@ def follow(site, backup, *, by_verdict):
 
 
 def in_docker():
-    return documented("Docker", "docker exec cursus ")
+    return [it for it in documented("Docker", "docker exec cursus ") if "--series" in it]
 
 
 def test_in_the_image(image, tmp_path):

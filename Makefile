@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full test-server test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -80,6 +80,17 @@ test-server: setup test-kubernetes
 		apt-get -qq install -y --no-install-recommends qemu-system-x86 mmdebstrap e2fsprogs xfsprogs; }
 	@cd tests && exec "$(abspath $(BIN))/python" -m campaigns.server \
 		$(if $(STATES),--states $(STATES)) $(PARTS)
+
+# Builds deploy/Dockerfile, and runs it as deploy/README.md says, with users and TLS; minutes. It needs
+# root on Debian 12, but no daemon and no registry of images, and keeps a cache in build/image.
+# ENGINE=docker uses Docker and the real base image instead. DOCKERFILE=PATH builds another file.
+test-image: | $(BIN)/pip
+	@test "$$(id -u)" = 0 || { echo 'make test-image needs root, to give files to other groups.' >&2; exit 1; }
+	@test "$(ENGINE)" = docker || { command -v buildah && command -v mmdebstrap && command -v bwrap && \
+		command -v pgrep; } >/dev/null || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
+		apt-get -qq install -y --no-install-recommends buildah mmdebstrap bubblewrap procps; }
+	@cd tests && exec "$(abspath $(BIN))/python" -m campaigns.image \
+		$(or $(ENGINE),buildah) "$(or $(DOCKERFILE),deploy/Dockerfile)"
 
 # Compares the Kubernetes files with the API's schemas. These are large, so they have their own environment.
 test-kubernetes: $(VENV)/kubernetes/.ready

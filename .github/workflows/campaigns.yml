@@ -1,5 +1,5 @@
 # A sample of every long campaign, with a new seed each week. The end of the log has the seed, and
-# the command that repeats each failure. A second job runs the broker in a virtual machine.
+# the command that repeats each failure. Two more jobs run the broker in Docker and in a virtual machine.
 name: Campaigns
 
 on:
@@ -31,6 +31,17 @@ jobs:
         env:
           SEED: ${{ inputs.seed }}
 
+  image:
+    # Without a container, so that the job can use the runner's Docker.
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      # Only root can give the configuration to the image's group.
+      - run: sudo make test-image ENGINE=docker
+
   server:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -47,7 +58,7 @@ jobs:
       - if: failure()
         run: tar --sparse --exclude=debian -czf server.tar.gz -C build server
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: logs-and-failed-states
           path: server.tar.gz

@@ -48,27 +48,37 @@ def build_root_disk(work: Path) -> Path:
 
 
 def _build_debian() -> None:
-    """Install Debian from the host's package sources, unless an earlier run has done that."""
+    """Install Debian, unless an earlier run has done that."""
     stamp, contents = BUILD / "debian.txt", f"{_RELEASE} {_PACKAGES}\n"
     if DEBIAN.exists() and stamp.exists() and stamp.read_text() == contents:
         return
     BUILD.mkdir(parents=True, exist_ok=True)
     stamp.unlink(missing_ok=True)
-    run_on_host("rm", "-rf", "--one-file-system", DEBIAN)
+    install_debian(DEBIAN, _PACKAGES)
+    stamp.write_text(contents)
+
+
+def install_debian(tree: Path, packages: str) -> None:
+    """Replace ``tree`` with a minimal Debian from the host's package sources."""
+    run_on_host("rm", "-rf", "--one-file-system", tree)
     sources = [*Path("/etc/apt").glob("sources.list"), *Path("/etc/apt").glob("*/debian.sources")]
     sources = [path for path in sources if _RELEASE in path.read_text()]
     assert sources, f"this host has no package sources for Debian {_RELEASE}"
-    options = ["--variant=minbase", f"--include={_PACKAGES}"]
+    options = ["--variant=minbase", f"--include={packages}"]
     # With mounts of its own, an interrupted run leaves no /proc or /sys in the tree.
-    run_on_host("unshare", "--mount", "mmdebstrap", *options, _RELEASE, DEBIAN, *sources)
-    stamp.write_text(contents)
+    run_on_host("unshare", "--mount", "mmdebstrap", *options, _RELEASE, tree, *sources)
+
+
+def download_wheels(folder: Path, *requirements: object) -> None:
+    """Fetch the pinned wheels for Debian's Python, so that its pip needs no network."""
+    download = [sys.executable, "-m", "pip", "download", "--dest", folder]
+    options = [f"--python-version={_PYTHON}", "--only-binary=:all:"]
+    run_on_host(*download, *options, "--constraint", ROOT / "constraints.txt", *requirements)
 
 
 def _install_cursus(tree: Path) -> None:
     wheel = built_wheel(tree / "root")
-    download = [sys.executable, "-m", "pip", "download", "--dest", tree / "root/wheels"]
-    options = [f"--python-version={_PYTHON}", "--only-binary=:all:"]
-    run_on_host(*download, *options, "--constraint", ROOT / "constraints.txt", wheel)
+    download_wheels(tree / "root/wheels", wheel)
     offline = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels"
     _run_in_tree(tree, "cd /root", offline, *guide.find_block("systemd", "pip install"))
 

@@ -173,14 +173,20 @@ def describe_lost_data(lost: Lost | None) -> str:
 # -- the report -------------------------------------------------------------------------
 
 
-def format_report(result: CheckResult, *, everything: bool = False) -> Iterator[str]:
-    """Yield the lines of the whole report."""
-    yield from format_opening(result)
+def format_report(
+    result: CheckResult, *, everything: bool = False, holds_lock: bool = False
+) -> Iterator[str]:
+    """Yield the lines of the whole report. With ``holds_lock``, omit who uses the directory."""
+    yield from format_opening(result, holds_lock=holds_lock)
     yield from format_details(result, everything=everything)
 
 
 def format_opening(
-    result: CheckResult, *, may_lack_data: bool = False, is_brief: bool = False
+    result: CheckResult,
+    *,
+    may_lack_data: bool = False,
+    is_brief: bool = False,
+    holds_lock: bool = False,
 ) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
     # There is a notice if an older or a later release wrote the directory.
@@ -193,7 +199,9 @@ def format_opening(
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND
     log_dir = safe_text(result.log_dir)
-    checked = f"checked as of {timestamps.format_rfc3339(second)}; {_describe_use(result.in_use)}"
+    checked = f"checked as of {timestamps.format_rfc3339(second)}"
+    if not holds_lock:
+        checked += f"; {_describe_use(result.in_use)}"
     yield from [f"  {log_dir}, {checked}"] if is_brief else [f"  {log_dir}", f"  {checked}"]
 
 

@@ -3,6 +3,7 @@
 ::
 
     configuration           if it is invalid, the process ends without opening a port
+    check of the ports      if one cannot be used, the process ends without changing a file
     directory lock          if another process holds it, the process ends
     /live, /ready           available from now on; the broker is not ready yet
     check and open storage  if this fails, the broker waits for a signal in diagnostics mode
@@ -22,10 +23,12 @@ Source: docs/spec/broker.md, sections 2.1, 2.4 and 3.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import logging
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -40,6 +43,7 @@ from cursus.broker.runtime import Progress, Runtime
 from cursus.broker.startup_report import count_losses
 from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.host.access import Account, directory_warning
 from cursus.replay.verdict_text import format_report
 from cursus.server import gc_tuning, logs
@@ -58,11 +62,18 @@ from cursus.server.network.socket_server import (
 from cursus.server.network.tls import Certificate
 from cursus.server.reload import Reloader
 from cursus.settings.load import LoadedConfig, to_redacted_json
+from cursus.settings.table import SETTINGS
 from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus")
 #: Exceptions at startup if the directory cannot be used at all.
 _STARTUP_ERRORS: Final = (LogDirectoryError, OSError, RuntimeError, ValueError)
+#: The name of the server on each port, by the key of its setting.
+_SERVER_NAMES: Final = {
+    "health_check_port": "health server",
+    "broker_port": "client listener",
+    "exporter_port": "metrics exporter",
+}
 
 #: Seconds between two log lines about the progress of the startup check.
 PROGRESS_SECONDS = 5.0
@@ -124,7 +135,7 @@ class Process:
         loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._get_clients()))
         self._log_configuration()
         self._warn_about_directory_access()
-        self._certificate.warn_if_expired()
+        self._certificate.warn_if_unverifiable()
         self.config = fit_to_descriptor_limit(self.config)
         # ``cursus serve`` blocks SIGHUP, which would end the process while no handler exists.
         previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
@@ -147,6 +158,8 @@ class Process:
                 log.log(level, SOURCE_LINE, key, source)
         for warning in self._loaded.warnings:
             log.warning("%s", warning)
+        for warning in self._loaded.overridden_options:
+            logs.warn_at_any_level(log, warning)
         if self.config.listens_everywhere and not self.config.enable_sasl:
             log.warning(
                 "the broker listens on every interface without logins, so anyone who can reach it "
@@ -163,22 +176,27 @@ class Process:
     async def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Lock and check the log directory, then serve clients or enter diagnostics mode."""
         started = time.monotonic()
-        locked = asyncio.Event()
+        self._check_ports()
+        health_socket: asyncio.Future[socket.socket] = loop.create_future()
+
+        def bind_health_port() -> None:
+            # This runs in the startup's thread, so that a failure ends it before any repair. Two
+            # brokers that start at the same time have both found the port free.
+            loop.call_soon_threadsafe(health_socket.set_result, self._bind("health_check_port"))
+
         startup = self._startup = loop.create_task(
             Runtime.start(
                 self.config.log_dir,
                 build_storage_settings(self.config),
-                locked=lambda: _set_threadsafe(loop, locked),
+                locked=bind_health_port,
                 progress=_ProgressLogger(started).report,
             )
         )
-        await _wait_for_first(startup, loop.create_task(locked.wait()))
-        if locked.is_set():
+        await _wait_for_first(startup, health_socket)
+        if health_socket.done():
             log.info("checking %s", self.config.log_dir)
             app = health.create_app(self.readiness.run_checks)
-            self._health_server = await self._start_http_server(
-                app, self.config.health_check_port, "health server"
-            )
+            self._health_server = await self._start_http_server(app, health_socket.result())
         try:
             runtime = self._runtime = await self._await_startup(startup)
         except _STARTUP_ERRORS as error:
@@ -222,7 +240,7 @@ class Process:
         self.readiness.phase = Phase.DIAGNOSTICS
         log.error("the broker does not start on %s", self.config.log_dir)
         if runtime.plan.first_cause is not None:
-            log.error("%s", "\n".join(format_report(runtime.plan)))
+            log.error("%s", "\n".join(format_report(runtime.plan, holds_lock=True)))
         diagnostics = runtime.diagnostics
         log.error(
             "step %d %s: %s: %s",
@@ -241,25 +259,47 @@ class Process:
             app = metrics.create_app(
                 self.readiness, runtime, self._get_clients, self._certificate, self._backup_watcher
             )
-            self._metrics_server = await self._start_http_server(
-                app, self.config.exporter_port, "metrics exporter"
-            )
+            self._metrics_server = await self._start_http_server(app, self._bind("exporter_port"))
             if self._backup_watcher is not None:
                 self._backup_watcher.ensure_started()
 
-    async def _start_http_server(self, app: Any, port: int, server_name: str) -> HttpServer:
-        """Start an HTTP server. Raises :class:`FatalError`."""
-        try:
-            server = HttpServer(self._http_middleware(app), listener.bind(port, self.config.host))
-        except OSError as error:
-            raise self._bind_error(server_name, port, error) from error
+    async def _start_http_server(self, app: Any, bound_socket: socket.socket) -> HttpServer:
+        server = HttpServer(self._http_middleware(app), bound_socket)
         await server.start()
         return server
 
-    def _bind_error(self, server_name: str, port: int, error: OSError) -> FatalError:
-        return FatalError(
-            f"start {server_name}: {self._describe_port(port)}: {error.strerror or error}"
-        )
+    def _check_ports(self) -> None:
+        """Raise :class:`FatalError` if a port cannot be used, without listening on any."""
+        if is_path_in_use(self.config.log_dir):
+            return  # the lock gives the better error, because another port would not help
+        for key in _SERVER_NAMES:
+            try:
+                if key != "exporter_port" or self.config.enable_exporter:
+                    listener.check_port(getattr(self.config, key), self.config.host)
+            except OSError as error:
+                raise self._bind_error(key, error) from error
+
+    def _bind(self, key: str) -> socket.socket:
+        """Listen on the port of the setting ``key``. Raises :class:`FatalError`."""
+        try:
+            return listener.bind(getattr(self.config, key), self.config.host)
+        except OSError as error:
+            raise self._bind_error(key, error) from error
+
+    def _bind_error(self, key: str, error: OSError) -> FatalError:
+        port = self._describe_port(getattr(self.config, key))
+        text = f"start {_SERVER_NAMES[key]}: {port}: {error.strerror or error}"
+        if error.errno == errno.EADDRINUSE:
+            source = self._loaded.sources.get(key, "default")
+            # An option would lose to these sources.
+            is_fixed = source.startswith(("file", "variable"))
+            remedy = (
+                f"change {key} in the {source}"
+                if is_fixed
+                else f"pass another {SETTINGS[key].flag}"
+            )
+            text += f"; stop the program that uses the port, or {remedy}"
+        return FatalError(text)
 
     def _describe_port(self, port: int) -> str:
         return f"port {port} of {self.config.host}" if self.config.host else f"port {port}"
@@ -275,7 +315,7 @@ class Process:
         try:
             serving = self._client_server = await SocketServer.open(self.config, storage, loop)
         except OSError as error:
-            raise self._bind_error("client listener", self.config.broker_port, error) from error
+            raise self._bind_error("broker_port", error) from error
         await self._serve_metrics(runtime)
         self._reloader.apply_users(serving.clients)  # SIGHUP can arrive during the startup
         serving.accept(lambda: self._certificate.context)
@@ -310,7 +350,7 @@ class Process:
             await self._metrics_server.stop()
         if self._runtime is None and self._startup is not None:
             # The error has been reported already.
-            with suppress(*_STARTUP_ERRORS):
+            with suppress(FatalError, *_STARTUP_ERRORS):
                 self._runtime = await self._startup
         try:
             if self._runtime is not None:
@@ -340,11 +380,6 @@ class _ProgressLogger:
                 format_quantity(progress.records, "record"),
                 100 * progress.size // max(progress.whole_size, 1),
             )
-
-
-def _set_threadsafe(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
-    """Set an event from another thread."""
-    loop.call_soon_threadsafe(event.set)
 
 
 async def _wait_for_first(*tasks: asyncio.Future[Any]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
@@ -46,6 +46,8 @@ class LoadedConfig:
     config: Config
     sources: Mapping[str, str]
     warnings: tuple[str, ...] = ()
+    #: A warning for each option that has lost to another source. No log level may hide these.
+    overridden_options: tuple[str, ...] = ()
 
     @property
     def explicit(self) -> dict[str, Any]:
@@ -71,13 +73,12 @@ def load(
     sources = dict.fromkeys(SETTINGS, "default")
     warnings: list[str] = []
     path = file or environment.get("CONFIG_PATH")
-    for key, value, source in (
-        *_from_options(options),
+    typed = [*_from_options(options)]
+    overriding = [
         *(_from_file(path, warnings) if path else ()),
         *_from_environment(environment, warnings),
-    ):
-        if key in SAFETY_SETTINGS and sources[key].startswith("option") and values[key] != value:
-            warnings.append(f"{key}: the {source} overrides the {sources[key]}")
+    ]
+    for key, value, source in (*typed, *overriding):
         values[key], sources[key] = value, source
     for key, value in values.items():
         with error_context(sources[key]):
@@ -85,7 +86,45 @@ def load(
     config = _reconcile(Config(**values))
     _validate(config, needs_users=needs_users)
     warnings += _warn_of_ineffective_settings(config, sources, environment)
-    return LoadedConfig(config, MappingProxyType(sources), tuple(warnings))
+    overridden = tuple(_warn_of_overridden_options(typed, overriding, config))
+    return LoadedConfig(config, MappingProxyType(sources), tuple(warnings), overridden)
+
+
+def _warn_of_overridden_options(
+    typed: Sequence[_SourcedValue], overriding: Sequence[_SourcedValue], config: Config
+) -> Iterator[str]:
+    """Yield a warning for each option whose value is not used, with every source in its way."""
+    for key, wanted, option in typed:
+        rivals = [(value, source) for name, value, source in overriding if name == key]
+        obstacles = [source for value, source in rivals if not _means_the_same(key, value, wanted)]
+        if not rivals or rivals[-1][1] not in obstacles:
+            continue
+        text = f"{key}: the {obstacles[-1]} overrides the {option}"
+        if SETTINGS[key].flag:  # a secret has no flag
+            used = getattr(config, key)
+            text += f", so the broker uses {_format_value(used)}, not {_format_value(wanted)}"
+        remedies = (
+            f"remove {key} from the {source}"
+            if source.startswith("file")
+            else f"unset the {source}"
+            for source in obstacles
+        )
+        yield f"{text}. To use the option, stop the broker, and {' and '.join(remedies)}"
+
+
+def _means_the_same(key: str, first: Any, second: Any) -> bool:
+    """Compare two values of a setting, whatever their spelling."""
+    try:
+        first, second = (_correct_value(key, value, warnings=[]) for value in (first, second))
+    except ConfigError:  # an overridden value need not be usable
+        return False
+    if key in _PATHS and first and second:
+        first, second = os.path.realpath(first), os.path.realpath(second)
+    return bool(first == second)
+
+
+def _format_value(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else repr(value)
 
 
 def _warn_of_ineffective_settings(

@@ -29,12 +29,45 @@ async def nothing(_: Process) -> None:
     """Look at nothing."""
 
 
-def test_a_busy_port_ends_the_process(tmp_path: Path) -> None:
+def test_a_busy_port_ends_the_process_before_it_creates_a_file(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for name in ("broker_port", "health_check_port", "exporter_port"):
             with pytest.raises(FatalError, match=str(port)):
                 run_process(tmp_path / "logs", nothing, **{name: port})
+            assert not [*tmp_path.iterdir()]
+        run_process(tmp_path / "logs", nothing, exporter_port=port, enable_exporter=False)
+        (file := tmp_path / "a.yaml").write_text(f"broker_port: {port}")
+        with pytest.raises(FatalError, match="change broker_port in the file"):
+            run_process(tmp_path / "logs", nothing, str(file))
+        with lock_log_directory(str(tmp_path / "logs")), pytest.raises(FatalError, match="is held"):
+            run_process(tmp_path / "logs", nothing, broker_port=port)
+
+
+def test_a_health_port_that_is_taken_after_its_check_ends_the_startup(tmp_path, monkeypatch):
+    monkeypatch.setattr("cursus.server.network.listener.check_port", lambda *_: None)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as taken,
+        pytest.raises(FatalError, match="pass another --health-port"),
+    ):
+        run_process(tmp_path, nothing, health_check_port=taken.getsockname()[1])
+    assert os.listdir(tmp_path) == [".cursus.lock"]
+
+
+def test_no_log_level_hides_an_option_that_loses(tmp_path, caplog):
+    (file := tmp_path / "a.yaml").write_text(f"log_dir: {tmp_path}/original")
+    caplog.set_level("ERROR", "cursus")
+    caplog.handler.setLevel("NOTSET")
+    files_at_warning = []
+    caplog.handler.addFilter(
+        look := lambda _: files_at_warning.append(os.listdir(tmp_path)) or True
+    )
+    try:
+        run_process(tmp_path / "copy", nothing, str(file))
+    finally:
+        caplog.handler.removeFilter(look)
+    assert "overrides the option --log-dir" in caplog.messages[0]
+    assert files_at_warning[0] == ["a.yaml"]
 
 
 def test_a_wrong_port_or_directory_ends_the_process(tmp_path: Path) -> None:

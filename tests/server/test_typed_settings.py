@@ -128,9 +128,22 @@ def test_a_guarding_variable_is_never_ignored(given):
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_file_that_overrides_a_guarding_option_is_named(load_text):
-    (warning,) = load_text("enable_sasl: no", {"enable_sasl": "true"}).warnings
-    assert warning.endswith("overrides the option --enable-sasl")
+def test_an_option_that_loses_is_named_with_every_source_in_its_way(tmp_path):
+    (file := tmp_path / "a.yaml").write_text("enable_sasl: no\nlog_dir: original")
+
+    def warnings(options, **variables):
+        return load(options, variables, str(file)).overridden_options
+
+    (warning,) = warnings({"enable_sasl": "true"})
+    assert "overrides the option --enable-sasl, so the broker uses false, not true" in warning
+    (warning,) = warnings({"log_dir": "copy"}, LOG_DIR="third")
+    assert "uses 'third', not 'copy'" in warning
+    assert warning.endswith(f"remove log_dir from the file {file} and unset the variable LOG_DIR")
+    (warning,) = warnings({"sasl_users": "a:s3cret:admin"}, SASL_USERS="b:s3cret:admin")
+    assert "s3cret" not in warning
+    assert warnings({"log_retention_hours": "0"}, LOG_RETENTION_HOURS="5")
+    assert not warnings({"log_dir": "./original/", "enable_sasl": "false", "max_topics": "5"})
+    assert not warnings({"log_dir": "copy"}, LOG_DIR="copy")
 
 
 def test_an_empty_file_is_named(load_text):

@@ -16,7 +16,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from cursus.server.logs import LogThrottle
 from cursus.wire.tls import TlsLayer
@@ -35,22 +35,36 @@ def bind(port: int, host: str = "") -> socket.socket:
 
     Raises ``OSError``.
     """
-    if not 0 <= port <= _LAST_PORT:
-        raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
-    if host:
-        # A name such as localhost has several addresses. Prefer IPv4, which more clients can reach.
-        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        ipv4_addresses = [info for info in addresses if info[0] == socket.AF_INET]
-        family, *_, address = (ipv4_addresses or addresses)[0]
-        listener = socket.create_server(address, family=family, backlog=_BACKLOG)
-    elif socket.has_dualstack_ipv6():
-        listener = socket.create_server(
-            ("", port), family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
-        )
-    else:
-        listener = socket.create_server(("", port), backlog=_BACKLOG)
+    family, address = _resolve_address(port, host)
+    dualstack = family == socket.AF_INET6 and not host
+    listener = socket.create_server(
+        address, family=family, backlog=_BACKLOG, dualstack_ipv6=dualstack
+    )
     listener.setblocking(False)
     return listener
+
+
+def check_port(port: int, host: str = "") -> None:
+    """Raise ``OSError`` if :func:`bind` would fail now. No client can connect meanwhile."""
+    family, address = _resolve_address(port, host)
+    with socket.socket(family) as probe:
+        # These are the options that ``create_server`` sets.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, bool(host))
+        probe.bind(address)
+
+
+def _resolve_address(port: int, host: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
+    if not 0 <= port <= _LAST_PORT:
+        raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
+    if not host:
+        return socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET, ("", port)
+    # A name such as localhost has several addresses. Prefer IPv4, which more clients can reach.
+    addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    ipv4_addresses = [info for info in addresses if info[0] == socket.AF_INET]
+    family, *_, address = (ipv4_addresses or addresses)[0]
+    return family, address
 
 
 class Listener:

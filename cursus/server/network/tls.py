@@ -104,7 +104,7 @@ class Certificate:
         self.expires_at, self.lifetime = min(chain) if chain else (None, None)
         self._is_incomplete = 0 < len(chain) < _count_certificates(config.tls_cert_path)
 
-    def warn_if_expired(self) -> None:
+    def warn_if_unverifiable(self) -> None:
         """Log a warning if clients will reject the certificate because of its age or its chain."""
         if self.context is None:
             return
@@ -143,4 +143,4 @@ class Certificate:
             log.error("the old certificate stays in use: %s", error)
         else:
             log.info("the certificate was reloaded; new connections use it")
-        self.warn_if_expired()
+        self.warn_if_unverifiable()

@@ -348,7 +348,9 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     yield from _describe_record_counts(before, _count_records(new), stray_copies)
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
-    if gone := sorted(old.consumers.groups.keys() - groups.keys()):
+    # An older release knows some groups only from their commits.
+    unregistered = {group for group, _, _ in old.consumers.unversioned_offsets}
+    if gone := sorted({*old.consumers.groups, *unregistered} - groups.keys()):
         yield f"Groups that will no longer exist: {format_names(gone)}."
     changed = sorted(
         name

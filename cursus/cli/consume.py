@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
 import click
@@ -16,12 +18,19 @@ from cursus.cli.output import (
     escape_for_terminal,
     escape_json_for_terminal,
     print_message,
+    require_reader,
     warn_no_effect,
     write_stdout,
 )
 from cursus.cli.record_counts import find_start_of_last_records
 from cursus.cli.signals import cancel_on_signals, killable_blocking_call
-from cursus.cli.target import Target, partitions_option, run_with_client, target_options
+from cursus.cli.target import (
+    Target,
+    format_connection_options,
+    partitions_option,
+    run_with_client,
+    target_options,
+)
 from cursus.cli.times import EXPECTED_TIME, describe_replay, fetch_offsets_since, parse_time
 from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
@@ -44,6 +53,7 @@ _FIELDS: Final = (
 _FIELD: Final = re.compile(r"\\[\\{]|\{( *[A-Za-z_][\w.]* *(?:[:!][^{}\"]*)?)\}")
 _START: Final = re.compile(r"earliest|latest|-?\d{1,4000}")
 _COMMIT_INTERVAL_SECONDS: Final = 5.0
+_READER_CHECK_SECONDS: Final = 0.25
 
 
 def make_formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
@@ -152,6 +162,18 @@ async def _choose_group_start(
     if since := parse_time(start):
         print_message(describe_replay(topic, since))
     return "earliest"
+
+
+async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Record]:
+    """Wait only while stdout has a reader. On a quiet topic, no write would notice its exit."""
+    while True:
+        try:
+            async with asyncio.timeout(_READER_CHECK_SECONDS) as limit:
+                return await consumer.get_many(max_records=max_records)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        require_reader()
 
 
 def _describe_other_members(consumer: Consumer) -> str:
@@ -265,7 +287,9 @@ def consume(
                 print_message(
                     f"warning: {_describe_other_members(consumer)}; waiting until one becomes free"
                 )
-            while remaining and (records := await consumer.get_many(max_records=remaining)):
+            # With --until, the command ends by itself, and succeeds if it has written everything.
+            get_many = consumer.get_many if until else partial(_wait_for_records, consumer)
+            while remaining and (records := await get_many(max_records=remaining)):
                 with killable_blocking_call():
                     write_stdout(b"".join(map(format_record, records)))
                 remaining -= len(records)
@@ -274,7 +298,8 @@ def consume(
                     f"warning: the output may be incomplete, "
                     f"because {_describe_other_members(consumer)}. "
                     "A killed member keeps its partitions until its session times out; "
-                    f"`cursus group describe {quote(str(group))}` lists the members"
+                    f"`cursus group describe {quote(str(group))}{format_connection_options()}` "
+                    "lists the members"
                 )
         return 0
 

@@ -7,6 +7,7 @@ with docs/coming-from-kafka.md.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -47,6 +48,12 @@ _COMMAND_HINTS: Final = {
     "group delete": _DELETE_GROUP,
     "group lag": _SEE_LAG,
     "group reset-offsets": _MOVE_GROUP,
+}
+#: For those who put the verb first, as in ``cursus create topic``.
+_VERBS_BY_NOUN: Final = {
+    "topic": ("alter", "create", "delete", "describe", "list", "truncate"),
+    "group": ("create", "delete", "describe", "list", "register"),
+    "offset": ("get", "reset"),
 }
 #: For each command of ``cursus``, the hints for options that it does not have.
 _OPTION_HINTS: Final = {
@@ -92,8 +99,12 @@ _BROKER_OPTIONS: Final = frozenset({"--bootstrap-server", "--bootstrap-servers",
 _BOOLEAN_OPTIONS: Final = frozenset({"--event-sourcing", "--idempotent"})
 
 
-def hint_for_unknown_command(name: str) -> str | None:
+def hint_for_unknown_command(name: str, next_words: Sequence[str] = ()) -> str | None:
     """Return what to run instead of ``name``, such as ``lag`` or ``group delete``, or ``None``."""
+    noun = next_words[0].removesuffix("s") if next_words else ""
+    if name in _VERBS_BY_NOUN.get(noun, ()):
+        swapped = f"{noun} {name}"
+        return _COMMAND_HINTS.get(swapped, f"The noun comes first: run `cursus {swapped}`.")
     return _COMMAND_HINTS.get(name)
 
 
@@ -117,7 +128,7 @@ def _hint_for_unknown_option(ctx: click.Context, option: str) -> str | None:
     names = [parameter.name for parameter in ctx.command.params]
     if option in _BROKER_OPTIONS and "broker" in names:
         return "Use `--broker HOST:PORT`."
-    if option in _BROKER_OPTIONS and isinstance(ctx.command, click.Group):
+    if option in {"--broker", *_BROKER_OPTIONS} and isinstance(ctx.command, click.Group):
         return "Put `--broker HOST:PORT` last: `cursus topic list --broker HOST:PORT`."
     # `cursus topic` and `cursus group` call their own topic or group ``name``.
     noun = option.removeprefix("--")

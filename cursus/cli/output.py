@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import click
@@ -193,6 +193,17 @@ def discard_stdout() -> None:
     sink = os.open(os.devnull, os.O_WRONLY)
     os.dup2(sink, 1)
     os.close(sink)
+
+
+def require_reader() -> None:
+    """Raise :class:`ReaderGoneError` if nobody reads stdout any more. Nothing is written."""
+    import select
+
+    poller = select.poll()
+    with suppress(ValueError):  # a file in memory has no descriptor
+        poller.register(sys.stdout, select.POLLOUT)
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):
+        raise ReaderGoneError
 
 
 def write_stdout(data: bytes) -> None:

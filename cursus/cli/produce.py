@@ -211,6 +211,9 @@ def produce(
             parse = partial(_parse_lines, inputs, fixed_key, separator)
 
         async def work(client: Client) -> int:
+            if not files and sys.stdin.isatty():
+                what = "the record" if whole else "one record on each line"
+                print_message(f"Type {what}, and press Ctrl-D to finish.")
             # The partition in a JSON line belongs to the key that --key replaces.
             route_by_key = by_key or fixed_key is not None
             sender = RecordSender(client, topic, partition, by_key=route_by_key, acks=acks)
@@ -317,8 +320,8 @@ class RecordSender:
         next_line = self._line_number_after(accepted_prefix)
         print_message(reason)
         print_message(
-            f"{self._producer.acknowledged} accepted, {unknown} unknown, the others not; "
-            f"the first that was not accepted is line {next_line}"
+            f"{self._producer.acknowledged} accepted, {unknown} unknown, and nothing else was "
+            f"stored; the first record that the broker has not confirmed is line {next_line}"
         )
 
     def _on_signal(self, number: signal.Signals) -> None:

@@ -27,7 +27,13 @@ from cursus.cli.files import read_file
 from cursus.cli.help_layout import Command
 from cursus.cli.output import ONLY_PLANNED, json_option, print_message, print_result
 from cursus.cli.signals import cancel_on_signals
-from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
+from cursus.cli.target import (
+    EXIT_REFUSED,
+    Target,
+    format_connection_options,
+    run_with_client,
+    target_options,
+)
 from cursus.console.name_lists import join_first, join_with_and
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
@@ -356,7 +362,8 @@ def _write_offset_files(plan: Plan, offsets_file: Path) -> list[str]:
 
 
 def _format_reset_command(offsets_file: Path) -> str:
-    return f"cursus offset reset --from {quote(str(offsets_file))} --execute"
+    connection = format_connection_options()
+    return f"cursus offset reset --from {quote(str(offsets_file))}{connection} --execute"
 
 
 def _summarize(plan: Plan) -> str:
@@ -371,7 +378,12 @@ def _summarize(plan: Plan) -> str:
     restored = f"the broker has {join_with_and(amounts)} of {topics}"
     if plan.left_out:
         return f"RESTORED, BUT SOMETHING WAS LEFT OUT: {restored}. The lines above say what."
-    if not plan.is_complete:
+    if not plan.has_all_records:
         return f"RESTORED, BUT SOMETHING MAY BE MISSING: {restored}. Read the notes above."
+    if not plan.is_complete:
+        return (
+            f"RESTORED, BUT CHECK THE CONSUMER OFFSETS: {restored}. "
+            "All records are restored, but the salvage may lack groups or their offsets."
+        )
     headline = "RESTORED" if plan.is_selection else "RESTORED COMPLETELY"
     return f"{headline}: {restored}, as saved."

@@ -13,6 +13,7 @@ import click
 
 from cursus.cli import option_types
 from cursus.cli.help_layout import Command, options_under
+from cursus.console.display import safe_text
 from cursus.server import logs, process
 from cursus.server.network import tls
 from cursus.settings.load import LoadedConfig, load
@@ -65,12 +66,20 @@ def _add_setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
 class _ServeCommand(Command):
     """A command that does not take an option as the value of the option before it."""
 
+    allow_extra_args = True  # so that ``parse_args`` can reject them with a hint
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Reject ``--log-dir --tls``, with which click would start a broker in ``./--tls``."""
         for option, word in pairwise(args):
             if not ctx.resilient_parsing and _lacks_value(option, word):
                 ctx.fail(f"Option {option!r} requires an argument, but {word!r} is an option.")
-        return super().parse_args(ctx, args)
+        extra = super().parse_args(ctx, args)
+        if extra and not ctx.resilient_parsing:
+            ctx.fail(
+                f"Got unexpected extra argument ({safe_text(extra[0])}). "
+                "Pass a log directory with --log-dir, and a configuration file with --config."
+            )
+        return extra
 
 
 def _lacks_value(option: str, next_word: str) -> bool:

@@ -26,6 +26,7 @@ from typing import Final, TypeVar
 from cursus import __version__
 from cursus.console.display import safe_text
 from cursus.console.progress_line import show_on_terminal
+from cursus.console.repeated_values import describe_repeated_values
 from cursus.evidence.backup_validation import BackupReport, backup_document, validate_backup
 from cursus.evidence.confirm import Concern, confirmed_report
 from cursus.evidence.detect import require_log_directory
@@ -94,6 +95,7 @@ class Arguments:
 
     values: Mapping[str, str]
     switches: frozenset[str] = frozenset()
+    warnings: tuple[str, ...] = ()
 
 
 def parse_flags(
@@ -102,6 +104,7 @@ def parse_flags(
     """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
     enabled: set[str] = set()
+    given: list[tuple[str, str]] = []
     rest = list(words)
     while rest:
         word = rest[0]
@@ -116,6 +119,7 @@ def parse_flags(
             raise UsageError(f"bad flag syntax: {word}")
         if name in switches:
             _set_switch(enabled, name, value if equals else "true")
+            value = str(name in enabled).lower()
         elif name in required_flags:
             if not equals:
                 if not rest:
@@ -126,12 +130,13 @@ def parse_flags(
             raise HelpRequest
         else:
             raise UsageError(f"unknown flag: {word}")
+        given.append((f"--{name}", value))
     for name in required_flags:
         if not values.get(name):
             raise UsageError(f"--{name} is required")
     if rest:
         raise UsageError(f"unexpected argument: {rest[0]}")
-    return Arguments(values, frozenset(enabled))
+    return Arguments(values, frozenset(enabled), tuple(describe_repeated_values(given)))
 
 
 def _set_switch(enabled: set[str], name: str, value: str) -> None:
@@ -434,6 +439,8 @@ def _run(words: list[str]) -> int:
         return DONE
     except UsageError as error:
         return _fail(str(error), WRONG_USAGE)
+    for warning in arguments.warnings:
+        _warn(warning)
     return command.run(arguments)
 
 

@@ -153,6 +153,22 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_target
 
 
+def format_connection_options() -> str:
+    """Return the typed connection options, for the end of a command that the user should run.
+
+    Without them, that command would reach another broker. A token becomes a placeholder.
+    """
+    typed = click.get_current_context().params
+    text = ""
+    for name in ("profile", *_SETTING_NAMES):
+        value = typed.get(name)
+        if isinstance(value, bool):
+            text += f" --{name}" if value else f" --no-{name}"
+        elif value:
+            text += f" --{name.replace('_', '-')} {'TOKEN' if name == 'token' else quote(value)}"
+    return text
+
+
 def resolve_target(
     options: Mapping[str, Any],
     profile: str | None,

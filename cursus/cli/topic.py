@@ -299,6 +299,8 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         shown = explain_settings(definition) if sys.stdout.isatty() else definition
         print_result(shown, as_json=False)
         print_result(offsets, as_json=False)
+        if offsets:
+            confirm_on_terminal("leo is the log end offset, and hwm is the high watermark.")
 
     run_with_client(target, work)
 

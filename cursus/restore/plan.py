@@ -109,6 +109,8 @@ class Plan:
     is_selection: bool = False
     #: The topics that may allow more access after the restore than before.
     risks: tuple[access_risks.Risk, ...] = ()
+    #: Like ``is_complete``, but consumer offsets may be missing.
+    has_all_records: bool = False
 
     @property
     def last_records(self) -> list[LastRecord]:
@@ -153,9 +155,10 @@ async def plan(
     result = planner.result
     result.risks = planner.find_risks()
     is_from_later_release = salvage.report is not None and salvage.report.later_release
-    result.is_complete = salvage.is_complete and not (
+    result.has_all_records = salvage.has_all_records and not (
         planner.has_edited_files or result.left_out or is_from_later_release
     )
+    result.is_complete = result.has_all_records and salvage.is_complete
     result.is_selection = bool(only or (salvage.report and salvage.report.only_topic))
     return result
 

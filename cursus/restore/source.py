@@ -423,12 +423,13 @@ class Salvage:
 
     ``report`` is ``None`` if the directory has no report. ``notes`` list the files that are not
     sent. ``is_complete`` is true if the report shows that nothing of its topics is missing.
+    ``has_all_records`` says the same, but disregards the consumer offsets.
     """
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = Path(directory)
         self.notes: list[str] = []
-        self.is_complete = False
+        self.is_complete = self.has_all_records = False
         try:
             self.report = self._read_report()
             files = [
@@ -502,13 +503,13 @@ class Salvage:
             self.notes.append(f"not sent: {path}, because the salvage did not write this file")
         counts = Counter(log.topic for log in logs)
         declared = {item.topic: item.definition for item in report.topics}
-        self.is_complete = (
+        self.has_all_records = (
             report.complete
-            and report.has_all_positions
             and not self.notes
             # Every topic has a definition, and as many saved partitions as that declares.
             and counts == {name: item and item.partitions for name, item in declared.items()}
         )
+        self.is_complete = self.has_all_records and report.has_all_positions
         return logs
 
     def _logs_from_files(self, files: list[Path]) -> list[SavedLog]:

@@ -94,7 +94,8 @@ def test_a_signal_sends_what_was_read_and_reports_the_rest(client, controls, num
         assert process.wait(60) == 128 + number
         assert process.stderr.read().decode().splitlines() == [
             f"stopped by {number.name}",
-            "2 accepted, 0 unknown, the others not; the first that was not accepted is line 3",
+            "2 accepted, 0 unknown, and nothing else was stored; "
+            "the first record that the broker has not confirmed is line 3",
             "this line was incomplete; its 3 bytes were not sent",
         ]
     assert read_stored(client) == [b"one", b"two"]
@@ -132,7 +133,7 @@ def test_a_refusal_ends_the_command_while_its_input_is_open(client):
         client.create_topic("t", auth_policy="deny_write")
         process.stdin.write(b"two\n")
         assert process.wait(60) == 1
-        assert b"1 accepted, 0 unknown, the others not" in process.stderr.read()
+        assert b"1 accepted, 0 unknown, and nothing else" in process.stderr.read()
 
 
 def test_a_line_without_end_is_refused(client, cursus):
@@ -238,6 +239,33 @@ def test_a_plan_that_nobody_reads_is_no_fault_of_the_log_directory(tmp_path, fla
     assert list(tmp_path.rglob("*")) == [logs]
 
 
+def test_a_member_ends_when_its_reader_has_gone(client, cursus):
+    cursus("group", "register", "g", "t")
+    cursus("produce", "t", stdin=b"1\n")
+    with start_cursus("consume", "t", "--group", "g", "--commit") as process:
+        assert process.stdout.readline() == b"1\n"
+        process.stdout.close()
+        assert (process.wait(30), process.stderr.read()) == (141, b"")
+    assert not client.group("g").members
+    cursus("produce", "t", stdin=b"never printed\n")
+    with start_cursus("consume", "t", "--group", "g", "--commit") as process:
+        process.stdout.close()
+        assert process.wait(30) == 141
+    assert client.committed("g", "t", 0) == 1
+
+
+@pytest.mark.slow
+def test_a_terminal_gets_sentences_wrapped_and_commands_whole(client, tmp_path, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "40")
+    _, screen = run_on_terminal("produce", "t", typed=b"\x04")
+    assert "Type one record on each line, and press\n  Ctrl-D to finish.\n" in screen
+    (token := tmp_path / "my token").touch()
+    token.chmod(0o644)
+    _, screen = run_on_terminal("topic", "list", "--token-file", str(token))
+    assert screen.splitlines()[-1] == f"  chmod 600 '{token}'"
+
+
+@pytest.mark.slow
 def test_a_closed_input_is_no_traceback(client):
     closing = ["sh", "-c", 'exec "$@" <&-', "sh", sys.executable, "-m", "cursus.cli.main"]
     result = subprocess.run([*closing, "produce", "t"], capture_output=True, check=False)

@@ -54,7 +54,7 @@ def backup(cursus, tmp_path):
 def test_a_terminal_gets_a_sentence(bills, cursus, monkeypatch, command, last_line):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     result = cursus(*command.split())
-    assert (result.out.decode() + result.err).splitlines()[-1] == last_line
+    assert (result.out.decode() + result.err).replace("\n  ", " ").splitlines()[-1] == last_line
 
 
 def test_a_pipe_gets_no_sentence(bills, cursus):

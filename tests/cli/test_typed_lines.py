@@ -7,7 +7,7 @@ def test_empty_lines_are_skipped_but_counted(broker, cursus):
     sent = cursus("produce", "t", "--jsonl", stdin=text.encode("utf-16"))
     assert sent.status == 1
     assert "line 6: Expected" in sent.err
-    assert "the first that was not accepted is line 6" in sent.err
+    assert "the first record that the broker has not confirmed is line 6" in sent.err
     assert cursus("consume", "t", "--until", "end").out.decode() == "Zo\u00eb\ntwo\n"
 
 

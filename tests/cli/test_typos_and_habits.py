@@ -214,3 +214,14 @@ def test_an_ignored_setting_of_the_offsets_topic_gets_a_warning(orders, cursus):
     words = "topic", "alter", "__consumer_offsets", "--cleanup-policy"
     ignored, same = cursus(*words, "delete"), cursus(*words, "compact")
     assert (ignored.status, "ignores cleanup_policy" in ignored.err, same.err) == (0, True, "")
+
+
+def test_words_in_the_wrong_place_get_a_hint(cursus):
+    for line, hint in {
+        "create topic t": "run `cursus topic create`",
+        "create group g": "run `cursus group register NEW TOPIC`",
+        "--broker x topic list": "Put `--broker HOST:PORT` last",
+        "serve data --config none.yaml": "Pass a log directory with --log-dir",
+    }.items():
+        result = cursus(*line.split())
+        assert (result.status, hint in result.err) == (2, True), line

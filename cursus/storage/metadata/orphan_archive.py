@@ -133,7 +133,11 @@ def archive_orphan(
             raise ArchiveError("log_dir_in_use", f"a broker is using {log_dir}")
         _check_archive_dir(archive_dir, must_exist=False)
         if _is_below(archive_dir, log_dir):
-            raise ArchiveError("archive_dir_inside_log_dir", f"{archive_dir} lies in {log_dir}")
+            raise ArchiveError(
+                "archive_dir_inside_log_dir",
+                f"the archive {archive_dir} lies in the log directory {log_dir}; "
+                "choose a directory outside it",
+            )
         _check_resolved_path(archive_dir, log_dir)
         result.source = os.path.join(log_dir, topic)
         result.destination = os.path.join(archive_dir, topic)

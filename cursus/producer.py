@@ -77,7 +77,8 @@ class Bookkeeping:
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
         if self.waiting[partition] >= self.most:
             limit = self.most
-            raise BufferError(f"partition {partition} has {limit} records in its queue")
+            records = "1 record" if limit == 1 else f"{limit} records"
+            raise BufferError(f"partition {partition} has {records} in its queue")
         if not key:
             self._round_robin += 1
         self.waiting[partition] += 1

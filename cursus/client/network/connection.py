@@ -111,7 +111,7 @@ def _has_second_frame(frame: bytes) -> bool:
 class _Request:
     """A request that is waiting for its response."""
 
-    __slots__ = ("command", "expects_response", "first_frame", "response", "sent")
+    __slots__ = ("command", "expects_response", "first_frame", "response", "sent", "size")
 
     def __init__(
         self, command: Command, response: asyncio.Future[bytes], expects_response: bool
@@ -121,6 +121,8 @@ class _Request:
         self.expects_response = expects_response
         #: Can the whole request have reached the broker?
         self.sent = False
+        #: The bytes of the payload after compression.
+        self.size = 0
         #: The first of the two frames of the response to ``READ_STREAM``.
         self.first_frame = b""
 
@@ -139,6 +141,8 @@ class BrokerConnection(asyncio.BufferedProtocol):
         #: First bytes from the server. They show whether the server is a broker.
         self.first_bytes = b""
         self.last_response_time = loop.time()
+        #: Since when the next response has been awaited.
+        self.silent_since = self.last_response_time
         self._loop = loop
         #: The protocol's state machine, which encodes and decodes frames but does no I/O.
         self._wire = ClientConnection(offer)
@@ -172,6 +176,11 @@ class BrokerConnection(asyncio.BufferedProtocol):
     def busy(self) -> bool:
         """Are there requests without a response?"""
         return bool(self._in_flight or self._send_queue)
+
+    @property
+    def awaited_bytes(self) -> int:
+        """The size of the request whose response is due next."""
+        return self._in_flight[0].size if self._in_flight else 0
 
     @property
     def may_be_dead(self) -> bool:
@@ -260,9 +269,9 @@ class BrokerConnection(asyncio.BufferedProtocol):
         as the request has been sent. Raises :class:`ConnectionFailed` if the connection is not
         usable.
         """
-        return self._send(command, payload, expects_response).response
+        return self.submit(command, payload, expects_response).response
 
-    def _send(
+    def submit(
         self, command: Command, payload: CommandPayload | Payload, expects_response: bool
     ) -> _Request:
         """Queue a request, write as much as possible, and return the request."""
@@ -284,9 +293,13 @@ class BrokerConnection(asyncio.BufferedProtocol):
 
         ``deadline`` is a time on the event loop's clock. Raises a :class:`CursusError`.
         """
-        request = self._send(command, payload, expects_response)
+        request = self.submit(command, payload, expects_response)
         if command in _CLOSE_ON_TIMEOUT:
             return await self.wait_for_response(request.response, deadline)
+        return await self.wait_or_expire(request, deadline)
+
+    async def wait_or_expire(self, request: _Request, deadline: float) -> bytes:
+        """Wait for the response to a request from :meth:`submit`, which fails alone if late."""
         timer = self._loop.call_at(deadline, self._expire_request, request)
         try:
             return await request.response
@@ -343,6 +356,9 @@ class BrokerConnection(asyncio.BufferedProtocol):
                 request.response.set_exception(encoding_error(error))
                 continue
             if request.expects_response:
+                if not self._in_flight:
+                    self.silent_since = self._loop.time()
+                request.size = len(body)
                 self._in_flight.append(request)
             if len(body) < _LARGE_PAYLOAD_BYTES:
                 transport.write(b"".join((header, body)))
@@ -365,7 +381,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
 
     def _dispatch_reply(self, reply: Reply) -> None:
         """Pass a reply to the oldest request, or buffer it if it is an unrequested stream frame."""
-        self.last_response_time = self._loop.time()
+        self.last_response_time = self.silent_since = self._loop.time()
         if self._has_timed_out:
             self._has_timed_out = False
             self._writes_at_timeout = []

@@ -162,6 +162,16 @@ class LazyConnection:
             return name
         return self._client.shared._names.get_chosen_name(field, name)
 
+    def is_using(self, connection: BrokerConnection) -> bool:
+        """Is this the connection for new requests?"""
+        return connection is self._connection and connection.is_usable
+
+    def replace(self, connection: BrokerConnection) -> None:
+        """Use another connection for new requests. Pending ones can still get their responses."""
+        if self._connection is not None:
+            self._retire(self._connection)
+        self._connection = connection
+
     def _retire(self, connection: BrokerConnection) -> None:
         """Stop using a connection, and let it close when its pending requests have ended."""
         self._connection = None

@@ -310,9 +310,11 @@ class LossTracker:
         unknown = sum(counts[loss] for loss in counts if is_outcome_unknown(loss.error))
         # An error from before batching keeps its class too, so that ``except`` can match either.
         kind = RecordsLost if queue_error is None else records_lost_class(type(queue_error))
+        lost = "1 record was" if total == 1 else f"{total} records were"
+        refused = "1 was" if total - unknown == 1 else f"{total - unknown} were"
         error = kind(
-            f"{total} records were lost: {total - unknown} were not accepted, the outcome of "
-            f"{unknown} is unknown; first cause: {cause}",
+            f"{lost} lost: {refused} not accepted, the outcome of {unknown} is unknown; "
+            f"first cause: {cause}",
             code=getattr(cause, "code", ""),
             fields=None if queue_error is None else queue_error.fields,
             host=self._host,

@@ -63,6 +63,7 @@ from cursus.client.network.backoff import log
 from cursus.client.network.requests import resolve_publish_topic, to_bytes
 from cursus.client.producer.callers import CallerResolver
 from cursus.client.producer.delivery_failures import Flush, LossTracker
+from cursus.client.producer.failover import Failover
 from cursus.client.producer.overrides import call_override
 from cursus.client.producer.record_queue import (
     MAX_RECORD_SIZE,
@@ -156,6 +157,7 @@ class Producer:
         self._sender_context = SenderContext(
             client,
             self._lazy_connection,
+            Failover(client, self._lazy_connection, seconds),
             producer=_new_producer_id(client),
             acks=acks,
             idempotent=idempotent,
@@ -496,7 +498,10 @@ class Producer:
         """Ask the broker for the partition count of a topic, and store it."""
         names, timeout = self._sender_context.names, self._sender_context.timeout
         name = names.get(topic) or await resolve_publish_topic(self.client, topic, timeout)
-        definition = await self.client.topic(name, timeout=timeout)
+        if topic in self._partition_counts:
+            definition = await self.client.topic(name, timeout=timeout)
+        else:  # records are waiting for the result
+            definition = await self._sender_context.failover.look_up(name)
         names[topic] = name if isinstance(name, str) else definition.topic  # such as bytes
         self._partition_counts[topic] = definition.partitions
         if definition.partitioner == "round_robin":

@@ -115,7 +115,8 @@ def make_entry(
         partition = read_number("partition", partition)
     size = len(value) + len(key) + RECORD_OVERHEAD
     if size > MAX_RECORD_SIZE or len(key) > MAX_TEXT:
-        text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
+        key_size = "1 byte" if len(key) == 1 else f"{len(key)} bytes"
+        text = f"a record of {size} bytes with a key of {key_size} is too large"
         raise InvalidRequest(text, code="record_too_large")
     if extras is not None:  # MAX_RECORD_SIZE leaves space for them
         extras, extras_size = read_extras(extras)

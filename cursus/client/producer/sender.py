@@ -41,6 +41,7 @@ from cursus.client.producer.delivery_failures import (
     LossTracker,
     uncount_record,
 )
+from cursus.client.producer.failover import Failover, may_be_written
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
@@ -223,6 +224,7 @@ class SenderContext(msgspec.Struct):
 
     client: Client
     connection: LazyConnection
+    failover: Failover
     producer: str
     acks: str
     idempotent: bool
@@ -417,10 +419,13 @@ class PartitionSender:
         payload = self._encode(batch)
         while True:
             try:
-                connection = await context.connection.get_connection(deadline)
-                response = await connection.ask(
-                    Command.PUBLISH, payload, deadline, expects_response=context.acks != "0"
-                )
+                if context.idempotent:
+                    response = await context.failover.publish(self._name, payload, deadline)
+                else:
+                    connection = await context.connection.get_connection(deadline)
+                    response = await connection.ask(
+                        Command.PUBLISH, payload, deadline, expects_response=context.acks != "0"
+                    )
                 client.backoff.record_success()
                 self._next_sequence += count
                 return responses.parse_last_offset(response) - count + 1 if response else None
@@ -441,7 +446,7 @@ class PartitionSender:
                         raise
                     raise unknown_outcome from error
                 failure = error
-                if _may_be_written(error):
+                if may_be_written(error):
                     unknown_outcome = OutcomeUnknown(
                         error.message, code=error.code, host=error.host
                     )
@@ -532,8 +537,3 @@ class PartitionSender:
     async def close(self) -> None:
         """Cancel the task if it is running."""
         await cancel_and_wait([self._task])
-
-
-def _may_be_written(error: CursusError) -> bool:
-    """Check whether the records may be in the log although the broker reported an error."""
-    return error.code == "broker_error" and error.fields.get("outcome") != "not_accepted"

@@ -569,7 +569,7 @@ def test_the_error_of_an_override_names_the_lost_records(served, client):
             await producer.put("t", "x")
             with pytest.raises(RuntimeError) as caught:
                 await producer.close()
-            assert "1 records were lost" in caught.value.__notes__[0]
+            assert "1 record was lost" in caught.value.__notes__[0]
 
     run(main())
 

@@ -10,7 +10,7 @@
             BrokerFailed          the broker has refused the request
             CommitFenced          another member owns the partitions now
             VersionConflict       the aggregate has another version
-            TransactionAborted    the transaction has no effect, and can be repeated
+            TransactionAborted    the transaction has no effect
         OutcomeUnknown            the request was sent, but no complete response arrived
         RecordsLost               some records of a producer were not acknowledged
         ClientClosed              the client, producer or consumer is closed
@@ -136,9 +136,11 @@ class VersionConflict(Conflict):
 
 
 class TransactionAborted(NotAccepted):
-    """The transaction has ended without effect. The same work can succeed in a new transaction.
+    """The transaction has ended without effect.
 
-    For example, the transaction took too long, or the consumer's group has changed.
+    For example, the transaction took too long, or the consumer's group has changed. With a
+    ``consumer``, drop the batch and read again, because the group delivers it again. Without one,
+    repeat the work in a new transaction.
     """
 
 

@@ -32,6 +32,7 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 import msgspec
 
 from cursus.arguments import argument_error, to_number
+from cursus.client.batch_watch import BatchWatch
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -131,7 +132,8 @@ class Transaction:
 
     With a ``consumer``, the commit includes the offsets of all records that the application has
     received from this consumer. If the transaction does not commit, the consumer delivers these
-    records again.
+    records again. So use one transaction for each batch, and read again after an abort instead of
+    retrying with the same records. The logger ``cursus.client`` warns of both mistakes.
 
     ``state`` is ``new``, ``open``, ``committed``, ``aborted``, or ``unknown`` after a commit
     without a response. The client keeps all records in memory until the transaction ends.
@@ -156,6 +158,8 @@ class Transaction:
         self._consumer = consumer
         #: The consumer's offsets that the commit includes.
         self._progress: Progress | None = None
+        #: A program's own implementation of :class:`TransactionalConsumer` has none.
+        self._batch_watch: BatchWatch | None = getattr(consumer, "_batch_watch", None)
         self._lock = asyncio.Lock()
         self._lazy_connection: LazyConnection | None = None
         self._steps: list[_Step] = []
@@ -337,6 +341,7 @@ class Transaction:
         """
         async with self._lock_for_step():
             self._add_offsets(Progress(topic, group, member, generation, offsets))
+            self._batch_watch = None  # the program keeps track of its offsets itself
             await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
     def _add_offsets(self, progress: Progress) -> None:
@@ -538,7 +543,7 @@ class Transaction:
         """Release the connection, and tell the consumer the result."""
         self.state = state
         self._discard_responses()
-        self._steps.clear()
+        steps, self._steps = self._steps, []
         if self._lazy_connection is not None:
             self._client.spare.append(self._lazy_connection)
             self._lazy_connection = None
@@ -547,6 +552,10 @@ class Transaction:
         if consumer is None:
             return
         if state == "committed" and self._progress is not None:
+            if self._batch_watch is not None:
+                records = (step.fields for step in steps if step.command == Command.TXN_PUBLISH)
+                topics = {record["topic"] for record in records}
+                self._batch_watch.note_transaction(self._id_name, topics)
             consumer.advance(self._progress)
         else:
             # If the broker has committed after all, the next transaction finds the new offsets.
@@ -575,6 +584,10 @@ class Transaction:
             raise self._failure
         if self.state != state:
             text = f"transaction {self._id_name} is {self.state}, not {state}"
+            if self.state == "new":
+                text += "; use it in a with block, or call begin() first"
+            elif self.state in {"committed", "aborted"}:
+                text += "; call transaction() again for each transaction"
             raise ClientClosed(text, code=f"transaction_not_{state}")
 
     def _aborted_error(self, reason: str, code: str) -> TransactionAborted:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import io
 import json
@@ -10,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
@@ -18,7 +20,7 @@ import pytest
 from server.running import RunningBroker
 from support.broker_process import BrokerProcess
 
-from cursus.client import Extras, sync
+from cursus.client import Extras, TransactionAborted, sync
 from cursus.testing import Broker
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "client.md"
@@ -57,7 +59,7 @@ def printed_by(example: str) -> str:
     return output.getvalue()
 
 
-def test_the_examples_of_the_guide(tmp_path: Path) -> None:
+def test_the_examples_of_the_guide(tmp_path: Path, caplog) -> None:
     examples = EXAMPLE.findall(PAGE.read_text("utf-8"))
     assert len(examples) > 5
     with RunningBroker(tmp_path / "logs") as broker:
@@ -70,6 +72,7 @@ def test_the_examples_of_the_guide(tmp_path: Path) -> None:
                 assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'
                 continue
             assert printed_by(example) == shown, example
+    assert not [record for record in caplog.records if record.name == "cursus.client"]
 
 
 def test_the_projection_continues_and_can_be_rebuilt(tmp_path, monkeypatch) -> None:
@@ -151,3 +154,84 @@ def test_the_program_for_kafka_users_survives_a_failure_in_the_middle(tmp_path, 
         with sync.Client(broker.address) as client:
             assert client.committed("labelling", "orders", 0) == (100 if status else 250)
         assert printed_by(example) == f"{sorted(b'ORDER %d' % n for n in range(250))}\n"
+
+
+def find_example(page: str, word: str, address: str) -> str:
+    examples = EXAMPLE.findall(PAGE.with_name(page).read_text("utf-8"))
+    (example,) = (text for text, _ in examples if word in text)
+    return example.replace("localhost:9000", address)
+
+
+def read_all(client: sync.Client, topic: str) -> list:
+    with sync.Consumer(client, topic, until="end") as records:
+        return list(records)
+
+
+def test_each_bad_record_becomes_one_dead_letter_although_the_worker_is_killed(tmp_path):
+    bad = [b"\xff", b"", b" ", b"a pays b x", b"a pays b 1\n", b"a pays " + b"b" * 70_000 + b" 1"]
+    balances, letters = Counter(), []
+    with (
+        Broker(tmp_path, consumer_session_timeout_ms=4000) as broker,
+        sync.Client(broker.address) as client,
+    ):
+        for topic in ("transfers", "bookings", "dead-letters"):
+            client.create_topic(topic, 1)
+        with sync.Producer(client) as producer:
+            for number in range(240):
+                payer, payee = b"p%d" % (number % 3), b"p%d" % (number % 7)
+                if number % 40 == 5:
+                    value = bad.pop()
+                    letters.append((b"transfers/0/%d" % number, b"\xfe k", value))
+                else:
+                    value = b"%s pays %s %d" % (payer, payee, number)
+                    balances[payer] -= number
+                    balances[payee] += number
+                producer.put("transfers", value, key=b"\xfe k")
+        example = find_example("client.md", "booking-1", broker.address)
+        # The broker then has one committed batch, and a dead letter of the next.
+        kill = r"\g<0>\n\1if transfer.offset == 126: transaction.flush(); os.kill(os.getpid(), 9)"
+        killed = "import os\n" + re.sub(r"( +)transaction\.put.*", kill, example)
+        assert subprocess.call([sys.executable, "-c", killed], timeout=120) == -9
+        assert client.committed("booking", "transfers", 0) == 100
+        printed_by(example)
+        for booking in read_all(client, "bookings"):
+            balances[booking.key] -= int(booking.value)
+        assert not any(balances.values())
+        assert letters == [
+            (letter.key, *map(base64.b64decode, letter.value.split(b":")))
+            for letter in read_all(client, "dead-letters")
+        ]
+
+
+@pytest.mark.parametrize(
+    ("page", "group", "source", "target", "count"),
+    [
+        ("client.md", "notify", "ledger", "notices", 500),
+        ("client.md", "booking", "transfers", "bookings", 1000),
+        ("coming-from-kafka.md", "labelling", "orders", "labels", 500),
+    ],
+)
+def test_the_loops_get_no_warning_about_their_batches(
+    cursus_broker, caplog, page, group, source, target, count
+):
+    def disturb():
+        turn = next(turns)
+        if turn in (1, 2):
+            raise TransactionAborted("test")
+        if turn == 4:  # two rebalances
+            with sync.Consumer(client, source, group=group, commit=None):
+                pass
+
+    turns = iter(range(100))
+    example = find_example(page, f"{group}-1", cursus_broker.address)
+    example = re.sub(r"( +)with client\.transaction.*", r"\g<0>\n\1    disturb()", example)
+    with sync.Client(cursus_broker.address) as client:
+        for topic in (source, target, "dead-letters"):
+            client.create_topic(topic, 2)
+        with client.transaction("input") as transaction:  # which leaves trailing markers
+            for number in range(500):
+                transaction.put(source, f"a pays b {number}", key="k", partition=number % 2)
+        exec(example.replace("sleep(1)", "sleep(0.01)"), {"disturb": disturb})
+        values = [record.value for record in read_all(client, target)]
+    assert len(values) == len(set(values)) == count
+    assert not [record for record in caplog.records if record.module == "batch_watch"]

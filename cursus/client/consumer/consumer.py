@@ -40,6 +40,7 @@ from typing import Any, Final, Literal, NamedTuple, Self
 
 from cursus.arguments import argument_error, read_flag, read_seconds, warn, warn_unused
 from cursus.client import arguments, introspection
+from cursus.client.batch_watch import BatchWatch
 from cursus.client.batches import Record
 from cursus.client.client import Client
 from cursus.client.consumer.cursor import Cursor, Page, read_max_records
@@ -231,6 +232,7 @@ class Consumer:
         self._failed_commits: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._has_revoked_records = False
+        self._batch_watch = BatchWatch(lambda: self._group_name, self._has_unsettled_records)
         #: Its ``check_call()`` refuses calls from another event loop or process while the consumer
         #: is running. Its ``check_close()`` is False in a forked child that must leave the consumer
         #: to its parent.
@@ -697,8 +699,9 @@ class Consumer:
         if not self._closed:
             try:
                 async with asyncio.timeout(read_seconds("timeout", timeout)):
-                    if await self._wait_for_page():
-                        return True
+                    with self._batch_watch.reading():
+                        if await self._wait_for_page():
+                            return True
             except TimeoutError as error:
                 if error is self._error:  # such as one from ``on_rebalance``
                     raise
@@ -778,7 +781,8 @@ class Consumer:
         """Commit ``offsets``.
 
         If ``offsets`` is not given, commit the offset after the last record that the application
-        received from each partition.
+        received from each partition. An aborted transaction has taken its records back, so they do
+        not count until the application receives them again.
 
         If the group has changed or the broker has restarted, join again, and commit the partitions
         that this member still owns. Raises :class:`CommitFenced` for the others. The consumer
@@ -788,6 +792,7 @@ class Consumer:
         if self._membership is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         if offsets is None:
+            self._batch_watch.note_commit()
             self.cursor.mark_processed()
             offsets = self._processed_offsets()
         if offsets:
@@ -796,6 +801,11 @@ class Consumer:
                 self._has_warned_of_commit = True
                 log.warning("%s", separate_commit_warning(self, str(self._group_name), transaction))
             await self._commit_owned(offsets, read_seconds("timeout", timeout, self.client.timeout))
+            if any(
+                offsets.get(partition, 0) > state.skip_trailing_markers(state.position)
+                for partition, state in self._partition_states.items()
+            ):
+                self._batch_watch.note_skip()
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
         """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned.
@@ -881,6 +891,7 @@ class Consumer:
             for partition, offset in chunk.items():
                 if partition in self._partition_states:
                     self._partition_states[partition].committed = offset
+                    self._partition_states[partition].settle(offset)
 
     def _commit_fenced_error(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
         text = f"offsets {offsets} of {self._topic_name} were not committed: {error.message}"
@@ -933,6 +944,10 @@ class Consumer:
 
     # -- calls from a transaction ----------------------------------------------------------
 
+    def _has_unsettled_records(self) -> bool:
+        states = self._partition_states.values()
+        return self._has_revoked_records or any(state.has_batch for state in states)
+
     def require_transactional(self) -> None:
         """Raise ``ValueError`` unless transactions can commit the offsets of this consumer."""
         if self._membership is None or self._auto_commit_seconds is not None:
@@ -962,7 +977,10 @@ class Consumer:
             state.committed = committed
         if may_be_duplicated:
             group, topic = self._group_name, self._topic_name
-            text = f"group {group} has moved on since the records of {topic} were read"
+            text = (
+                f"group {group} has moved on since the records of {topic} were read; "
+                "drop them, and read from the consumer again"
+            )
             raise TransactionAborted(text, code="group_changed", host=str(self.client.address))
         return Progress(self.topic, self.group, assignment.member, assignment.generation, offsets)
 
@@ -971,12 +989,14 @@ class Consumer:
         for partition, offset in progress.offsets.items():
             if (state := self._partition_states.get(partition)) is not None:
                 state.committed = max(state.committed, offset)
+                state.settle(offset)
 
     async def rewind(self) -> None:
         """Deliver the uncommitted records again, because their transaction did not commit."""
         if self._closed or self._affinity.is_loop_closed:
             return
         self._affinity.check_call()
+        self._batch_watch.note_abort()
         self._has_revoked_records = False
         self.cursor.abandon()
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
@@ -984,6 +1004,7 @@ class Consumer:
         for partition, task in list(self._fetchers.items()):
             state = self._partition_states[partition]
             if state.position == state.committed:
+                state.settle(state.position)
                 continue
             state.discard_buffered()
             replaced.append(task)

@@ -30,6 +30,9 @@ class PartitionState:
         self.partition = partition
         self.processed = self.position = self.committed = position
         self.fetch_offset = self.scanned_offset = position
+        #: The position up to which this consumer has committed. Unlike ``committed``, it does not
+        #: move with markers or with the commits of other members.
+        self._settled = position
         self.stop_offset = stop_offset
         self.at_end = stop_offset is not None and position >= stop_offset
         self.last_response_time = 0.0
@@ -41,6 +44,15 @@ class PartitionState:
         self._records_end = position
         self._pages: deque[FetchedPage] = deque()
         self._page_taken = asyncio.Event()
+
+    @property
+    def has_batch(self) -> bool:
+        """Has the application received records that this consumer has not committed?"""
+        return self.position != self._settled
+
+    def settle(self, offset: int) -> None:
+        """Note that the received records below ``offset`` need no commit any more."""
+        self._settled = min(offset, self.position)
 
     def skip_trailing_markers(self, offset: int) -> int:
         """Return ``offset``, or skip past the transaction markers if only markers follow it."""
@@ -91,6 +103,8 @@ class PartitionState:
     def seek(self, offset: int) -> None:
         """Continue at another offset, and discard the fetched records."""
         self.discard_buffered()
+        if not self.has_batch:
+            self._settled = offset
         self.processed = self.position = self._records_end = offset
         self.fetch_offset = self.scanned_offset = offset
         self.at_end = self.stop_offset is not None and offset >= self.stop_offset

@@ -24,7 +24,7 @@ import asyncio
 import os
 import socket
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import Final, cast
@@ -111,7 +111,8 @@ def _has_second_frame(frame: bytes) -> bool:
 class _Request:
     """A request that is waiting for its response."""
 
-    __slots__ = ("command", "expects_response", "first_frame", "response", "sent", "size")
+    __slots__ = ("command", "expects_response", "first_frame", "response", "sent", "size", "timer")
+    timer: asyncio.TimerHandle
 
     def __init__(
         self, command: Command, response: asyncio.Future[bytes], expects_response: bool
@@ -298,15 +299,32 @@ class BrokerConnection(asyncio.BufferedProtocol):
             return await self.wait_for_response(request.response, deadline)
         return await self.wait_or_expire(request, deadline)
 
-    async def wait_or_expire(self, request: _Request, deadline: float) -> bytes:
-        """Wait for the response to a request from :meth:`submit`, which fails alone if late."""
-        timer = self._loop.call_at(deadline, self._expire_request, request)
+    async def wait_or_expire(
+        self,
+        request: _Request,
+        deadline: float,
+        alarm_time: float = 0.0,
+        on_alarm: Callable[[], None] | None = None,
+    ) -> bytes:
+        """Wait for the response to a request from :meth:`submit`, which fails alone if late.
+
+        ``on_alarm`` is called if the wait lasts until ``alarm_time``.
+        """
+        if on_alarm is not None and alarm_time < deadline:
+            request.timer = self._loop.call_at(alarm_time, self._alarm, request, deadline, on_alarm)
+        else:
+            request.timer = self._loop.call_at(deadline, self._expire_request, request)
         try:
             return await request.response
         finally:
-            timer.cancel()
+            request.timer.cancel()
             if self._closes_when_idle:
                 self.retire()
+
+    def _alarm(self, request: _Request, deadline: float, on_alarm: Callable[[], None]) -> None:
+        # The deadline gets its timer only now, because a second timer slows down every request.
+        request.timer = self._loop.call_at(deadline, self._expire_request, request)
+        on_alarm()
 
     async def wait_for_response(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
         """Wait for a response from :meth:`send`. Close the connection if it is not in time."""

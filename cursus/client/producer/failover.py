@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import urlsafe_b64encode
+from functools import partial
 from random import Random
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -68,11 +69,11 @@ class Failover:
         connection = await self._lazy_connection.get_connection(deadline)
         request = connection.submit(Command.PUBLISH, payload, expects_response=True)
         first = _Publish(topic, payload, deadline, connection, request.response)
-        timer = request.response.get_loop().call_at(
-            connection.silent_since + self._patience, self._start_copier, first
-        )
+        alarm_time = connection.silent_since + self._patience
         try:
-            return await connection.wait_or_expire(request, deadline)
+            return await connection.wait_or_expire(
+                request, deadline, alarm_time, partial(self._start_copier, first)
+            )
         except CursusError as error:
             # This error says nothing about a copy.
             if first.copier and first.is_copy_pending and (response := await first.copier):
@@ -82,7 +83,6 @@ class Failover:
                 raise convert_error(error, OutcomeUnknown, text) from error
             raise
         finally:
-            timer.cancel()
             if first.copier is not None:
                 await cancel_and_wait([first.copier])
 

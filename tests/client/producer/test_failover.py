@@ -140,7 +140,7 @@ def test_the_first_attempt_still_gets_its_result_after_a_copy(served, version):
 @pytest.mark.parametrize("cause", ["slow link", "not idempotent", "no new connection"])
 def test_nothing_is_sent_twice(served, cause):
     async def main():
-        value = b"x" * 400_000
+        value = b"x" * (400_000 if cause == "slow link" else 10)
         async with connect(served, idempotent=cause != "not idempotent") as (
             link,
             producer,
@@ -153,13 +153,28 @@ def test_nothing_is_sent_twice(served, cause):
             if cause == "no new connection":
                 link.opens_new = False
             gates = list(link.gates)
+            producer.client.counters.clear()
             delivery = await producer.put("bills", value, partition=0)
             await asyncio.sleep(0.4)
             for gate in gates:
                 gate.set()
             await delivery
-            assert link.carried < 1.2 * len(value)
+            assert not producer.client.counters["cursus.producer.retries"]
+            assert link.carried < 1.1 * len(value) + 20_000
             assert await read(direct) == [value]
+
+    run(main())
+
+
+@pytest.mark.slow
+def test_the_timeout_still_ends_a_call_whose_copy_is_missing_too(served):
+    async def main():
+        async with connect(served) as (link, producer, _):
+            producer._sender_context.timeout = 0.5
+            link.silence()
+            hold_copies(link, producer)
+            with pytest.raises(OutcomeUnknown):
+                await asyncio.wait_for(producer.send("bills", "a"), 20)
 
     run(main())
 

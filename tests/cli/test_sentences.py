@@ -1,12 +1,15 @@
 """A terminal gets the result of a change as a sentence, and a pipe gets a table or nothing."""
 
 import shlex
+from pathlib import Path
 
 import pytest
 from server.running import RunningBroker
+from support.archives import unpack_tar
 
 from cursus.cli import storage
 from inspect_db.cli.program import run as inspect
+from inspect_db.salvage import salvage
 
 
 @pytest.fixture
@@ -121,3 +124,13 @@ def test_the_advice_for_a_backup_restores_it(backup, broker, cursus, tmp_path, m
     assert "RESTORED: the broker has 2 records and 2 groups of bills, as saved." in lines
     assert cursus(*shlex.split(reset)[1:]).status == 0
     assert cursus("consume", "bills", "--group", "mail", "--until", "end").out == b"b\n"
+
+
+@pytest.mark.slow
+def test_older_storage_loses_its_groups_but_no_record(broker, cursus, tmp_path):
+    unpack_tar(Path(__file__).parents[2] / "fixtures/legacy-august/log_dir.tar.xz", tmp_path)
+    old, saved = str(tmp_path / "log_dir"), str(tmp_path / "saved")
+    plan = cursus("replace", "--log-dir", old, "--archive", str(tmp_path / "archive")).out
+    assert b'"ledger", "picking", "reports", "shelf-labels", "summer-stats".' in plan
+    salvage(old, saved)
+    assert "RESTORED, BUT CHECK THE CONSUMER OFFSETS" in cursus("restore", saved, "--execute").err

@@ -23,6 +23,7 @@ STARTS = {"starts_clean", "starts_with_repairs", "starts_with_damage"}
 
 def check_directory(log_dir: Path, as_of: int) -> Plan:
     with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
+        assert "no broker is using it" not in caplog.text
         return plan(evidence, as_of=as_of)
 
 
@@ -60,7 +61,8 @@ def test_a_directory_is_served_or_explained(
         if cause.step and cause.step > 2:
             phase = startup_plan.consumers.status.phase if cause.step == 3 else "ready"
             assert f'recovery_ready{{phase="{phase}"}} {float(cause.step != 3)}' in metrics
-        assert "\n".join(format_report(startup_plan)) in caplog.text
+        assert "\n".join(format_report(startup_plan, holds_lock=True)) in caplog.text
+        assert "no broker is using it" not in caplog.text
 
     process = run_process(log_dir, check_broker)
     startup_plan = process.readiness.plan

@@ -103,13 +103,14 @@ def _warn_of_overridden_options(
         if SETTINGS[key].flag:  # a secret has no flag
             used = getattr(config, key)
             text += f", so the broker uses {_format_value(used)}, not {_format_value(wanted)}"
+        # A service that shares the file would start without its data if log_dir were removed.
         remedies = (
-            f"remove {key} from the {source}"
+            f"use a copy of the {source} without {key}"
             if source.startswith("file")
             else f"unset the {source}"
             for source in obstacles
         )
-        yield f"{text}. To use the option, stop the broker, and {' and '.join(remedies)}"
+        yield f"{text}. For the option to apply, stop the broker, and {' and '.join(remedies)}"
 
 
 def _means_the_same(key: str, first: Any, second: Any) -> bool:

@@ -23,7 +23,6 @@ STARTS = {"starts_clean", "starts_with_repairs", "starts_with_damage"}
 
 def check_directory(log_dir: Path, as_of: int) -> Plan:
     with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
-        assert "no broker is using it" not in caplog.text
         return plan(evidence, as_of=as_of)
 
 

@@ -138,7 +138,9 @@ def test_an_option_that_loses_is_named_with_every_source_in_its_way(tmp_path):
     assert "overrides the option --enable-sasl, so the broker uses false, not true" in warning
     (warning,) = warnings({"log_dir": "copy"}, LOG_DIR="third")
     assert "uses 'third', not 'copy'" in warning
-    assert warning.endswith(f"remove log_dir from the file {file} and unset the variable LOG_DIR")
+    assert warning.endswith(
+        f"copy of the file {file} without log_dir and unset the variable LOG_DIR"
+    )
     (warning,) = warnings({"sasl_users": "a:s3cret:admin"}, SASL_USERS="b:s3cret:admin")
     assert "s3cret" not in warning
     assert warnings({"log_retention_hours": "0"}, LOG_RETENTION_HOURS="5")

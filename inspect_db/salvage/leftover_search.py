@@ -49,8 +49,7 @@ def list_leftovers(
         item
         for comparison in directory.backup_comparisons
         for topic in comparison.backup_partitions
-        if directory.only_topic in {None, topic}
-        and not _has_backup_expired(directory, comparison, topic)
+        if directory.is_selected(topic) and not _has_backup_expired(directory, comparison, topic)
         for item in leftovers.describe_topic(
             comparison,
             topic,

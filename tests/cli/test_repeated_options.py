@@ -59,6 +59,9 @@ def test_two_topics_are_saved_and_restored_by_the_printed_command(
     store, broker, cursus, monkeypatch
 ):
     shutil.copytree("old", "backup")
+    with BlockingRuntime.start("backup") as runtime:  # a loss of another topic does not count
+        runtime.storage.create_topic("lost", {"partitions": 1})
+        runtime.storage.publish("lost", 0, [Record(payload=b"x")])
     assert (
         inspect_db(shlex.split("salvage old --topic a --topic b -o saved --fill-from backup")) == 0
     )
@@ -66,6 +69,7 @@ def test_two_topics_are_saved_and_restored_by_the_printed_command(
         patch.setenv("CURSUS_BROKER", "127.0.0.1:not-a-port")
         said = cursus("restore", "saved", "--execute", "--broker", f"127.0.0.1:{broker.port}").err
         assert "holds only the topics a, b\n" in said
+        assert "lost" not in said
         assert cursus(*shlex.split(said.splitlines()[-1])[1:]).status == 0
     for topic in "ab":
         unread = cursus("consume", topic, "--group", f"of-{topic}", "--until", "end").out

@@ -76,13 +76,13 @@ def scrub(
     comparisons: Sequence[Comparison],
     journal: Journal,
     read_filled_log: Callable[[PartitionKey], Log],
-    only: str | None,
+    is_selected: Callable[[str], bool],
 ) -> Scrub:
     """Find differing records and snapshots, and lost keys. Each backup has one comparison.
 
     The transaction ``journal`` has checksummed copies of the records of recent transactions, so it
     can show which version is right. ``read_filled_log`` returns a partition's log after backups
-    have filled its gaps. ``only`` limits the scrub to one topic and ``__consumer_offsets``.
+    have filled its gaps. ``is_selected`` chooses the topics besides ``__consumer_offsets``.
     """
     result = Scrub(
         [
@@ -92,7 +92,7 @@ def scrub(
     )
     keys = {key for comparison in comparisons for key in comparison.shared_keys}
     newest_first: list[Comparison] = []
-    for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
+    for key in sorted(key for key in keys if is_selected(key[0]) or key[0] == _INTERNAL):
         # Only a backup whose log begins like ours has comparable records.
         comparable = [comparison for comparison in comparisons if comparison.can_reveal_damage(key)]
         differences: list[Difference] = []
@@ -114,7 +114,7 @@ def scrub(
                 result,
             )
     for comparison in comparisons:
-        compare_snapshots(comparison, only, result)
+        compare_snapshots(comparison, is_selected, result)
         if change := find_backup_change(comparison.backup.plan.findings):
             result.backup_changes[comparison.backup.name] = change
     return result

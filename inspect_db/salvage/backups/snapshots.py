@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Final
@@ -41,12 +41,14 @@ _PIECE_BYTES: Final = 1 << 18
 _position_of: Final = attrgetter("position")
 
 
-def compare_snapshots(comparison: Comparison, only: str | None, result: Scrub) -> None:
-    """Add what a backup shows about the snapshots of all topics, or of ``only``, to ``result``."""
+def compare_snapshots(
+    comparison: Comparison, is_selected: Callable[[str], bool], result: Scrub
+) -> None:
+    """Add what a backup shows about the snapshots of the selected topics to ``result``."""
     compared = total = 0
     known = {(item.path, item.position) for item in result.snapshot_differences}
     for key, partition in sorted(comparison.plan.partitions.items()):
-        if only not in {None, key[0]}:
+        if not is_selected(key[0]):
             continue
         rows = partition.aggregates.snapshots
         total += _count_snapshots(rows)

@@ -14,9 +14,8 @@ import click
 
 from cursus.backup.copy_files import BackupError, Progress
 from cursus.backup.staging import Backup, back_up
-from cursus.cli.output import print_message
+from cursus.cli.output import print_message, print_sentences
 from cursus.cli.signals import exit_code
-from cursus.console.display import safe_text
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 
@@ -133,7 +132,7 @@ def _make_absolute(path: str) -> str:
 
 def _print_line(line: str) -> None:
     with suppress(OSError):  # a run must come to its end even if `kubectl exec` has disconnected
-        click.echo(safe_text(line))
+        print_sentences([line])
 
 
 def _make_single_backup(log_dir: str, output: str) -> None:
@@ -155,17 +154,14 @@ def _make_single_backup(log_dir: str, output: str) -> None:
                 )
         raise
     broker = "a running" if result.running else "a stopped"
-    click.echo(
-        safe_text(
-            f"Copied {format_quantity(result.files, 'file')} of {broker} broker to {result.path}"
-        )
-    )
+    files = format_quantity(result.files, "file")
+    print_sentences([f"Copied {files} of {broker} broker to {result.path}"])
     if result.path.lower().endswith(_ARCHIVE_SUFFIXES):
         print_message(
             "warning: despite its name, the backup is a directory. "
             "To pack it into an archive, use `tar --sparse`"
         )
-    click.echo(safe_text(_validation_hint(result.path)))
+    print_sentences([_validation_hint(result.path)])
     if result.left_out:
         sys.exit(_EXIT_FILES_LEFT_OUT)
 
@@ -182,7 +178,11 @@ def _copy(log_dir: str, target: str) -> Backup:
 
 
 def _validation_hint(path: str) -> str:
-    return f"Check the backup with: cursus-storage backup validate --log-dir {quote(path)}"
+    # The JSON report has hundreds of lines. A script may run this command without a shell.
+    redirect = " > /dev/null" if sys.stdout.isatty() else ""
+    return (
+        f"Check the backup with: cursus-storage backup validate --log-dir {quote(path)}{redirect}"
+    )
 
 
 @contextmanager

@@ -140,6 +140,8 @@ def list_offers(
 
 def ask_about_mount(directory: DirectorySalvage, removals: Sequence[Leftover]) -> Iterator[Offer]:
     """Ask whether a broker has started on an empty volume, if the directory looks like that."""
+    if directory.plan.holds_nothing and not directory.plan.in_use:
+        return  # ``replacement`` advises on an empty directory
     partitions = directory.plan.partitions.values()
     if not removals or any(RESTORE_PRODUCER in it.producers.from_log for it in partitions):
         return  # a recovery explains why no record is the same

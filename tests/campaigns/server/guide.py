@@ -1,11 +1,11 @@
-"""Read the commands of deploy/README.md, so that the guest runs what a reader would."""
+"""Read the commands of deploy/README.md and the runbook, so that the guest runs what a reader would."""
 
 import re
 from textwrap import dedent
 
 from support.wheel import ROOT
 
-_PAGE = ROOT / "deploy/README.md"
+_PAGES = (ROOT / "docs/runbook.md", ROOT / "deploy/README.md")
 
 
 def find_block(heading: str, word: str) -> list[str]:
@@ -20,11 +20,12 @@ def find_span(heading: str, word: str) -> str:
 
 
 def _read_section(heading: str) -> str:
-    _, *pieces = re.split(r"(?m)^#+ (.+)\n", _PAGE.read_text("utf-8"))
+    text = "".join(page.read_text("utf-8") for page in _PAGES)
+    _, *pieces = re.split(r"(?m)^#+ (.+)\n", text)
     return dict(zip(pieces[::2], pieces[1::2], strict=True))[heading]
 
 
 def _select(texts: list[str], word: str) -> str:
     found = {text for text in texts if word in text}
-    assert len(found) == 1, f"{_PAGE} has {len(found)} places with {word!r} in that section"
+    assert len(found) == 1, f"the section has {len(found)} places with {word!r}"
     return found.pop()

@@ -17,7 +17,7 @@ BUILD = ROOT / "build/server"
 DEBIAN = BUILD / "debian"
 _RELEASE, _PYTHON = "bookworm", "3.11"
 #: Without procps, so that a unit that needs /bin/kill fails.
-_PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl"
+_PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl,restic"
 
 
 def run_on_host(*words: object) -> str:

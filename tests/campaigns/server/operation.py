@@ -8,6 +8,7 @@ The stages build on each other, in the order of :data:`STAGES`.
 4. The command in the service's log runs in a repair shell, and so do the steps that it prints. The
    broker must then serve all that it had acknowledged, with the original payload.
 5. Root begins a new series, and the next night must be good.
+6. restic copies each night. The log directory and its backups are lost, and are then restored.
 
 After each backup, the broker must export its result from inside the unit's sandbox.
 """
@@ -103,6 +104,28 @@ def pass_another_night(guest: Guest) -> None:
     _pass_night(guest)
 
 
+def copy_the_backups(guest: Guest) -> None:
+    setup = guide.find_block("Copy the backups elsewhere", "restic init")
+    guest.run("cd deploy", "repository=/srv/copies", *setup)
+    _run_load(guest, 4)  # so the restore needs the copy that the next night starts by itself
+    _pass_night(guest)
+    wait_for(lambda: "cursus-copy" not in guest.run("systemctl list-jobs"), TIMEOUT_SECONDS)
+    guest.run("systemctl is-failed cursus-copy.service", allowed=(1,))
+
+
+def restore_from_the_copy(guest: Guest) -> None:
+    (name,) = _list_backups(guest)
+    guest.run("systemctl stop cursus", f"find {LOG_DIR} {_BACKUPS} -mindepth 1 -delete")
+    variables = (
+        f"export HOME=/root PATH=/opt/cursus/bin:$PATH snapshot=latest name={name} work=/srv/work"
+    )
+    words = ("restic snapshots", "restic ls", "restic restore", "systemctl start")
+    blocks = (guide.find_block("The disk and its backups are lost", word) for word in words)
+    guest.run(variables, *(command for block in blocks for command in block))
+    guest.wait_for_broker()
+    guest.run(f"{PYTHON} -m campaigns.server.ledger {BROKER} < acknowledged.txt")
+
+
 STAGES = (
     start_the_broker,
     reload_the_configuration,
@@ -111,6 +134,8 @@ STAGES = (
     repair_the_log_directory,
     begin_a_new_series,
     pass_another_night,
+    copy_the_backups,
+    restore_from_the_copy,
 )
 
 

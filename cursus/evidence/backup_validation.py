@@ -156,7 +156,7 @@ def _find_inventory_problem(inventory: Inventory) -> tuple[str, str] | None:
     if inventory.problems:
         first = inventory.problems[0]
         more = len(inventory.problems) - 1
-        tail = f" (and {more} more problems)" if more else ""
+        tail = f" (and {more} more {'problem' if more == 1 else 'problems'})" if more else ""
         return "storage_has_problems", f"{first.path}: {first.message}{tail}"
     declared, stored = inventory.definitions, {topic.name: topic for topic in inventory.topics}
     if len(declared) != len(stored):

@@ -145,21 +145,21 @@ def ask_about_mount(directory: DirectorySalvage, removals: Sequence[Leftover]) -
     partitions = directory.plan.partitions.values()
     if not removals or any(RESTORE_PRODUCER in it.producers.from_log for it in partitions):
         return  # a recovery explains why no record is the same
-    for comparison in sort_newest_first(directory.backup_comparisons):
-        backup = comparison.backup
-        # Only the broker of the backup can have truncated one of its topics.
-        gone = [it for it in removals if it.backup is backup and it.kind != "truncated"]
-        records = sum(item.records or 0 for item in gone)
-        if records and _has_begun_anew(comparison, {item.topic for item in gone}):
-            text = (
-                "Is the right volume mounted? The directory does not continue "
-                f"{backup.label}, and lacks at least {records:,} of its records. "
-                "If the broker has started on an empty volume, stop it and its applications. "
-                "Save the new records with `inspect-db salvage` before a mount hides them. Then "
-                "mount the right volume, and start the broker."
-            )
-            yield Offer("other_volume", text, command=None)
-            return
+    # Later backups can be those of the wrong volume.
+    comparison = min(directory.backup_comparisons, key=lambda it: it.backup.changed_ns)
+    backup = comparison.backup
+    # Only the broker of the backup can have truncated one of its topics.
+    gone = [it for it in removals if it.backup is backup and it.kind != "truncated"]
+    records = sum(item.records or 0 for item in gone)
+    if records and _has_begun_anew(comparison, {item.topic for item in gone}):
+        text = (
+            "Is the right volume mounted? The directory does not continue "
+            f"{backup.label}, and lacks at least {records:,} of its records. "
+            "If the broker has started on an empty volume, stop it and its applications. "
+            "Save the new records with `inspect-db salvage` before a mount hides them. Then "
+            f"mount the right volume, start the broker, and send those that you need with {_SEND}."
+        )
+        yield Offer("other_volume", text, command=None)
 
 
 def _has_begun_anew(comparison: Comparison, removed_topics: set[str]) -> bool:

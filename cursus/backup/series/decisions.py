@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cursus.backup.series.names import Grade, Member, format_time
 from cursus.replay.offset_gaps import OffsetGap
+
+#: One rule can have gutted the backups of a year, and a comparison opens all of its own at once.
+_MAX_DAMAGED_REFERENCES: Final = 14
 
 
 class Outcome(Enum):
@@ -72,14 +75,17 @@ def choose_references(
     point to another one, the clock has jumped, or the unit of an earlier release has run since.
 
     One that was damaged since stays a reference, because only it has the newest records. The last
-    one that is still good then follows it.
+    one that is still good then follows it, and so do the damaged ones in between.
     """
     good = select(earlier, Grade.GOOD)
     once_good = sorted([*good, *select(earlier, Grade.DAMAGED)])
     references = _choose_last(once_good, last_good, now)
     if any(item.grade is Grade.DAMAGED for item in references):
-        return list(dict.fromkeys([*references, *_choose_last(good, last_good, now)]))
-    return references
+        intact = _choose_last(good, last_good, now)
+        since = max((item.time for item in intact), default=0)
+        damaged = [item for item in select(earlier, Grade.DAMAGED) if item.time > since]
+        references += [*intact, *damaged[-_MAX_DAMAGED_REFERENCES:]]
+    return list(dict.fromkeys(references))
 
 
 def _choose_last(good: Sequence[Member], last_good: Sequence[str], now: int) -> list[Member]:

@@ -66,8 +66,13 @@ class SeriesState(msgspec.Struct, frozen=True):
     unfinished: _Change | None = None
     #: The suspect backups that do not make later ones suspect (``decisions.is_keepable``).
     keepable: tuple[str, ...] = ()
-    #: The broker's retention by the Unix time of each backup that was good.
-    retention: dict[int, Limits] = msgspec.field(default_factory=dict)
+    #: The broker's retention by the name of each good backup.
+    retention: dict[str, Limits] = msgspec.field(default_factory=dict)
+
+    @property
+    def own_names(self) -> set[str]:
+        """The names of the good backups that a run is known to have made."""
+        return {*self.last_good, *self.retention}
 
 
 class SeriesFolder:

@@ -70,7 +70,7 @@ def format_success(
 
 def _format_partial_comparison(references: Sequence[Member]) -> Iterator[str]:
     names = " and ".join(item.name for item in references)
-    yield f"The comparison with {names} shows no loss in the log directory."
+    yield f"The comparison with {names} shows no damage in the log directory."
     if all(item.grade is Grade.DAMAGED for item in references):
         yield "No earlier backup is intact, so that comparison was incomplete."
     yield (
@@ -102,7 +102,8 @@ def format_way_back(keep: int | None, command: str | None) -> Iterator[str]:
     if keep:
         when = "at the next good run" if keep <= 2 else f"within {keep - 1} more good runs"
         yield f"The last good backup with their records is deleted {when}."
-    yield f"If that was a mistake, this command shows how to restore them: {command}"
+    yield 'If that was a mistake, follow "Restore a deleted topic" in the runbook.'
+    yield f"To see what the backup has, and how to save it, run: {command}"
 
 
 def format_raised_limits(earlier: Mapping[str, int]) -> str:

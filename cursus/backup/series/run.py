@@ -44,8 +44,6 @@ _BROKER_WAIT_SECONDS: Final = 120
 #: A broker holds the lock for an instant when it looks for a killed run.
 _LOCK_ATTEMPTS: Final = 5
 _LOCK_PAUSE_SECONDS: Final = 0.05
-#: One rule can have gutted the backups of a year, and a comparison opens all of its own at once.
-_MAX_DAMAGED_REFERENCES: Final = 3
 
 #: Copies a log directory to a new path.
 MakeBackup = Callable[[str, str], Backup]
@@ -150,7 +148,7 @@ class _Run:
     def _add_backup(self) -> RunResult:
         state = self._open_series()
         last_good = state.last_good if state else ()
-        self._earlier = list_members(self._folder.path, last_good)
+        self._earlier = list_members(self._folder.path, state.own_names if state else ())
         taken = [*self._earlier, *self._folder.list_old_series().values()]
         new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
         self._copy(new)
@@ -183,15 +181,12 @@ class _Run:
 
     def _choose_references(self, last_good: Sequence[str], new: Member) -> None:
         """Go back through the good backups until one still matches its checksum list."""
-        damaged: list[Member] = []
         while True:
-            chosen = decisions.choose_references(self._earlier, last_good, new.time)
-            good = [] if self._request.new_series else decisions.select(chosen, Grade.GOOD)
-            if not (found := list(filter(None, map(self._rename_if_damaged, good)))):
-                break
-            damaged += found
-        self._references = list(dict.fromkeys([*chosen, *damaged[:_MAX_DAMAGED_REFERENCES]]))
-        self._has_found_damaged_backup = bool(damaged)
+            self._references = decisions.choose_references(self._earlier, last_good, new.time)
+            good = decisions.select(self._references, Grade.GOOD)
+            if self._request.new_series or not any(map(self._rename_if_damaged, good)):
+                return
+            self._has_found_damaged_backup = True
 
     def _rename_if_damaged(self, member: Member) -> Member | None:
         """Take the good name from a damaged backup, so that no person or run relies on it."""
@@ -216,7 +211,7 @@ class _Run:
             self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
         else:
             references = [] if self._request.new_series else self._references
-            earlier = (state.retention.get(item.time, {}) for item in references)
+            earlier = (state.retention.get(format_time(item.time), {}) for item in references)
             stricter = retention.find_stricter_limits(self._settings, earlier)
             intact_first = sorted(references, key=lambda item: item.grade is Grade.DAMAGED)
             paths = self._folder.locate(intact_first)
@@ -273,7 +268,7 @@ class _Run:
         # The next run compares with the new backup, so a kill must not lose this number.
         self._record_removals(len(removed))
         state = self._build_state(new, previous=self._references[:1])
-        times = {item.time for item in self._earlier}
+        times = {format_time(item.time) for item in self._earlier}
         limits = {time: it for time, it in old.retention.items() if time in times} | state.retention
         names = tuple(item.name for item in keepable)
         self._folder.write_state(structs.replace(state, keepable=names, retention=limits))
@@ -292,7 +287,7 @@ class _Run:
             # Only today's gaps stay accepted. Another could excuse a loss in a recreated topic.
             accepted_gaps=tuple(decisions.collect_gaps(self._checks)),
             last_good=tuple(format_time(item.time) for item in (new, *previous)),
-            retention={new.time: retention.select_limits(self._settings or {})},
+            retention={format_time(new.time): retention.select_limits(self._settings or {})},
         )
 
     def _record_removals(self, count: int) -> None:

@@ -448,6 +448,8 @@ class Comparison:
         plan = self.plan
         ours = plan.manifest.by_name.get(topic)
         theirs = self.backup.plan.manifest.by_name.get(topic)
+        if theirs is None and may_fail_checksum(self.backup.plan.findings, layout.MANIFEST):
+            theirs = ours  # the backup has lost its manifest, so its settings cannot object
         if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
             return False
         logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)

@@ -38,7 +38,7 @@ class Killed(BaseException):
 
 
 def is_intact(backup):
-    return (backup / "log").read_bytes() == b"x"
+    return (backup / "log").exists() and (backup / "log").read_bytes() == b"x"
 
 
 class StagedNights(Nights):
@@ -276,8 +276,18 @@ def test_a_run_goes_back_to_an_intact_backup_and_deletes_nothing(nights):
         (nights.folder / expand(name) / "log").write_bytes(b"y")
     assert nights.run(9) == "suspect"
     assert nights.names() == "1 2 3.damaged 4.damaged 5.suspect 6.suspect 9.suspect"
-    assert shorten(" ".join(nights.references)) == "2 4.damaged 3.damaged"
     assert nights.status() == ("suspect", 2)
+    for _ in range(2):  # each can have a record that is damaged in the other
+        assert shorten(" ".join(nights.references)) == "2 4.damaged 3.damaged"
+        nights.run()
+
+
+def test_no_emptied_backup_keeps_its_good_name(nights):
+    for _ in range(3):
+        nights.run(keep=None)
+    for path in nights.folder.glob("2*/*"):
+        path.unlink()
+    assert (nights.run(), nights.names()) == ("failed", "1.damaged 2.damaged 3.damaged 4")
 
 
 @pytest.mark.parametrize(

@@ -333,6 +333,17 @@ def test_a_damaged_last_backup_hides_no_loss(nights, shop, earlier, pattern, acc
     assert shop.read("rides") == shop.ledger["rides"]
 
 
+@full_size
+def test_a_backup_without_its_manifest_restores_a_partition_that_has_lost_all_files(nights, shop):
+    nights.run()
+    damage_backup(shop, nights.folder / expand("1"), MANIFEST)
+    for path in shop.log_dir.glob("rides/*.*"):
+        path.unlink()
+    assert nights.run() == "suspect"
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
 def read_verdict(nights):
     return " ".join(run_printed(nights.list_commands()[0]).split())
 
@@ -404,6 +415,7 @@ def test_a_broker_on_an_empty_volume_raises_the_question_of_the_mount(nights, sh
     Path("volume").rename(shop.log_dir)
     assert nights.run(new_series=True) == "good"
     assert "may have records that the log directory lacks" in nights.output
+    assert "mounted" not in read_verdict(nights)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Read the commands of deploy/README.md and the runbook, so that the guest runs what a reader would."""
+"""Read the commands of deploy/README.md and the runbook, which the guest runs unchanged."""
 
 import re
 from textwrap import dedent

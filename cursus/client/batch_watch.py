@@ -19,7 +19,10 @@ from typing import Final, Literal
 
 log = logging.getLogger("cursus.client")
 
-_UNRELATED: Final = "If the transaction does not depend on the batch, leave out consumer="
+_OTHER_CAUSES: Final = (
+    "Give each thread or task its own consumer. If the transaction does not depend on the batch, "
+    "leave out consumer="
+)
 _HOW_TO_SKIP: Final = (
     "To skip a bad record, read the batch again, and catch the record's error inside the "
     "transaction's block"
@@ -27,12 +30,12 @@ _HOW_TO_SKIP: Final = (
 _RETRIED: Final = (
     "group %s: transaction %s has committed results after an abort, but the program has not read "
     "the batch again. The group delivers that batch again, so its results can be stored twice. "
-    f"After an abort, drop the batch and read from the consumer again. {_UNRELATED}"
+    f"After an abort, drop the batch and read from the consumer again. {_OTHER_CAUSES}"
 )
 _SPLIT: Final = (
-    "group %s: transaction %s has committed results, but an earlier one has already committed the "
-    "offsets of the whole batch. A crash between them loses the rest of the batch. Use one "
-    f"transaction for each batch, or read one record at a time with get(). {_UNRELATED}"
+    "group %s: transaction %s has sent results, but an earlier one has already committed the "
+    "offsets of the whole batch. A crash or an abort then loses the rest of the batch. Use one "
+    f"transaction for each batch, or read one record at a time with get(). {_OTHER_CAUSES}"
 )
 _NOT_COMMITTED: Final = (
     "group %s: commit() after an abort does not commit the batch, because the abort has taken it "
@@ -88,6 +91,11 @@ class BatchWatch:
             if not self._topics or topics & self._topics:
                 self._warn(_SPLIT, name)
             self._topics |= topics
+
+    def note_lost_results(self, name: str) -> None:
+        """Check a transaction that has sent records, but is not known to have committed."""
+        if self._outcome == "committed" and not (self._has_batch() or self._waiting_reads):
+            self._warn(_SPLIT, name)
 
     def note_commit(self) -> None:
         """Check a call of the consumer's own ``commit()`` without offsets."""

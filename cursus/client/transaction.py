@@ -551,13 +551,14 @@ class Transaction:
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
+        topics = {step.fields["topic"] for step in steps if step.command == Command.TXN_PUBLISH}
         if state == "committed" and self._progress is not None:
             if self._batch_watch is not None:
-                records = (step.fields for step in steps if step.command == Command.TXN_PUBLISH)
-                topics = {record["topic"] for record in records}
                 self._batch_watch.note_transaction(self._id_name, topics)
             consumer.advance(self._progress)
         else:
+            if self._batch_watch is not None and topics:
+                self._batch_watch.note_lost_results(self._id_name)
             # If the broker has committed after all, the next transaction finds the new offsets.
             await consumer.rewind()
 

@@ -21,4 +21,4 @@ def describe_repeated_values(given: Iterable[tuple[str, str]]) -> Iterator[str]:
     for name, values in values_by_name.items():
         if len(set(values)) > 1:
             shown = "" if name in _SECRET_OPTIONS else f": {quote(values[-1])}"
-            yield f"{name} takes one value, so only the last of {len(values)} is used{shown}"
+            yield f"{name} takes one value, so only the last one is used{shown}"

@@ -11,7 +11,7 @@ from cursus.cli import storage
 from cursus.formats.record import Record
 from inspect_db.cli.program import run as inspect_db
 
-LAST = "warning: {} takes one value, so only the last of 2 is used"
+LAST = "warning: {} takes one value, so only the last one is used"
 
 
 @pytest.fixture

@@ -92,6 +92,15 @@ def test_a_transaction_for_each_record_and_then_a_crash(bank, follows_advice):
     bank.check(*([BALANCES] if follows_advice else [{b"ann": 101, b"bob": 10}, SPLIT]))
 
 
+def test_an_abort_of_the_second_transaction_of_a_batch(bank):
+    with bank.open() as source:
+        batch = source.get_many()
+        bank.book(batch[:2])
+        bank.book(batch[2:], abort=True)
+        bank.finish()
+    bank.check({b"ann": 1, b"bob": 10}, SPLIT)
+
+
 @pytest.mark.parametrize("offsets", [None, {0: 2}])
 def test_a_commit_after_an_abort_and_then_its_advice(bank, offsets):
     with bank.open() as source:

@@ -161,7 +161,7 @@ def test_a_series_continues_with_its_accepted_gap(release, tmp_path):
     unpack_tar(HERE / release / "series.tar.xz", tmp_path)
     log_dir, folder = tmp_path / "series/logs", tmp_path / "series/backups"
     (last,), (set_aside,) = list_members(folder), folder.glob("series-*/*")
-    assert read_status(folder, last.time) == ("good", last.time)
+    assert read_status(folder, last.time)[:2] == ("good", last.time)
     request = Request(str(log_dir), str(folder), keep=1)
     assert run_series(request, print, now=last.time + 60) == "good"
     assert [member.time for member in list_members(folder)] == [last.time + 60]

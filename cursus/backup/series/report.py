@@ -207,7 +207,8 @@ def format_new_series(
     yield from (f"Accepted: {_describe_gap(gap)}." for gap in gaps)
     if moved:
         backups = format_quantity(moved, "old backup")
-        yield f"Moved {backups} to {old_series}. No run deletes that directory."
+        yield f"Moved {backups} to {old_series}."
+        yield "No run deletes that directory."
 
 
 def format_finished_change(old_series: Path) -> str:

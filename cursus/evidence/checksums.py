@@ -82,6 +82,12 @@ def may_fail_checksum(findings: Iterable[Finding], path: str) -> bool:
     return paths is None or any(f"{changed_path}/".startswith(f"{path}/") for changed_path in paths)
 
 
+def is_intact(evidence: Evidence) -> bool:
+    """Return whether the directory has a checksum list, and all its files match it."""
+    has_list = evidence.get(layout.CHECKSUM_LIST) is not None
+    return has_list and all(item.code != _CODE for item in evidence.walk_findings)
+
+
 def is_verified(evidence: Evidence, path: str) -> bool:
     """Return whether the directory has a checksum list and this file is known to match it."""
     if evidence.get(layout.CHECKSUM_LIST) is None:

@@ -72,6 +72,8 @@ class Scrub:
     snapshot_differences: list[SnapshotDifference] = field(default_factory=list)
     #: The aggregates with a withdrawn snapshot on any side, whose versions were used twice.
     withdrawn_keys: dict[PartitionKey, set[bytes]] = field(default_factory=dict)
+    #: The backups that match their checksum lists.
+    verified_backups: list[str] = field(default_factory=list)
     #: For each backup that no longer matches its checksum list, the finding that says where.
     backup_changes: dict[str, Finding] = field(default_factory=dict)
     #: The topics that were deleted or truncated since a backup. Only an assessment lists them.

@@ -36,7 +36,7 @@ def compute_verdict(
 ) -> dict[str, Any]:
     """Return the JSON of ``inspect-db verdict`` for the ``log_dir`` of the settings, or ``error``.
 
-    The keys ``behind_backup`` and ``removed_topics`` are added. With ``apart_from_gaps``, gaps in
+    Some keys are added, which only a series needs. With ``apart_from_gaps``, gaps in
     offsets do not count in the verdict, but are listed as ``offset_gaps``. Pass intact backups
     before damaged ones, because a record that differs from both is reported for the first.
     """
@@ -54,6 +54,7 @@ def compute_verdict(
     return verdict.verdict_json(_drop_impact_of_gaps(result, gaps)) | {
         "behind_backup": result.behind_copy,
         "removed_topics": result.scrub.removed_topics,
+        "verified_backups": result.scrub.verified_backups,
         "offset_gaps": msgspec.to_builtins(gaps),
     }
 

@@ -71,6 +71,7 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
         and not any(it["measure"] == "recoverable" and it["records"] for it in document["impact"])
         and not any(document[key] for key in _COMPARISON_KEYS),
         removed_topics=tuple(document["removed_topics"]),
+        verified=tuple(map(os.path.basename, document["verified_backups"])),
         notes=tuple(it["text"] for it in offers if it["kind"] == "other_volume"),
     )
 

@@ -41,6 +41,8 @@ class Check(NamedTuple):
     is_keepable: bool = False
     #: What people should know even if the check has passed.
     notes: tuple[str, ...] = ()
+    #: The names of the compared backups that match their checksum lists.
+    verified: tuple[str, ...] = ()
 
 
 class Restorable(NamedTuple):

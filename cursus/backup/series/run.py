@@ -3,7 +3,8 @@
 1. Lock the folder, record that a run has begun, and finish what a killed run has left.
 2. Make the backup, as ``.unchecked``. This comes before the comparison, so that no damage can slip
    in between them.
-3. Verify the last good backup, compare the log directory with it, and validate the new one.
+3. Compare the log directory with the last good backup, and validate the new one. If the last good
+   one is damaged, go back to an intact one, and compare again.
 4. Durably give the new backup the name for its grade.
 5. Only then delete older backups, unless the last good one was damaged, and record the result.
 
@@ -147,12 +148,10 @@ class _Run:
 
     def _add_backup(self) -> RunResult:
         state = self._open_series()
-        last_good = state.last_good if state else ()
         self._earlier = list_members(self._folder.path, state.own_names if state else ())
         taken = [*self._earlier, *self._folder.list_old_series().values()]
         new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
         self._copy(new)
-        self._choose_references(last_good, new)
         self._check(new, state or SeriesState())
         if self._request.new_series:
             return RunResult(self._begin_series(new))
@@ -179,14 +178,20 @@ class _Run:
             self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
         self._new = new
 
-    def _choose_references(self, last_good: Sequence[str], new: Member) -> None:
-        """Go back through the good backups until one still matches its checksum list."""
-        while True:
-            self._references = decisions.choose_references(self._earlier, last_good, new.time)
-            good = decisions.select(self._references, Grade.GOOD)
-            if self._request.new_series or not any(map(self._rename_if_damaged, good)):
-                return
+    def _check(self, new: Member, state: SeriesState) -> None:
+        self._references = decisions.choose_references(self._earlier, state.last_good, new.time)
+        check = self._check_log_directory(state)
+        while not self._request.new_series and self._rename_damaged_references(check):
             self._has_found_damaged_backup = True
+            self._references = decisions.choose_references(self._earlier, state.last_good, new.time)
+        if self._has_found_damaged_backup:
+            check = self._check_log_directory(state)
+        self._checks += (check, checks.validate(self._folder.path / new.name))
+
+    def _rename_damaged_references(self, check: Check) -> bool:
+        """Verify the references, except those that the comparison has already read as intact."""
+        good = decisions.select(self._references, Grade.GOOD)
+        return any(self._rename_if_damaged(it) for it in good if it.name not in check.verified)
 
     def _rename_if_damaged(self, member: Member) -> Member | None:
         """Take the good name from a damaged backup, so that no person or run relies on it."""
@@ -203,23 +208,20 @@ class _Run:
         self._print(report.format_damage(member, damaged, change))
         return damaged
 
-    def _check(self, new: Member, state: SeriesState) -> None:
+    def _check_log_directory(self, state: SeriesState) -> Check:
         try:
             self._settings = self._request.load_settings()
         except ConfigError as error:
-            reason = f"The broker's settings are invalid: {error}"
-            self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
-        else:
-            references = [] if self._request.new_series else self._references
-            earlier = (state.retention.get(format_time(item.time), {}) for item in references)
-            stricter = retention.find_stricter_limits(self._settings, earlier)
-            intact_first = sorted(references, key=lambda item: item.grade is Grade.DAMAGED)
-            paths = self._folder.locate(intact_first)
-            check = checks.check_log_directory(self._settings | stricter, paths)
-            if stricter:
-                check = check._replace(notes=(*check.notes, report.format_raised_limits(stricter)))
-            self._checks.append(check)
-        self._checks.append(checks.validate(self._folder.path / new.name))
+            return Check(Outcome.NO_RESULT, (f"The broker's settings are invalid: {error}",))
+        references = [] if self._request.new_series else self._references
+        earlier = (state.retention.get(format_time(item.time), {}) for item in references)
+        stricter = retention.find_stricter_limits(self._settings, earlier)
+        intact_first = sorted(references, key=lambda item: item.grade is Grade.DAMAGED)
+        paths = self._folder.locate(intact_first)
+        check = checks.check_log_directory(self._settings | stricter, paths)
+        if stricter:
+            return check._replace(notes=(*check.notes, report.format_raised_limits(stricter)))
+        return check
 
     def _copy_when_ready(self, path: Path) -> Backup:
         for second in range(_BROKER_WAIT_SECONDS):

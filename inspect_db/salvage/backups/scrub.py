@@ -45,7 +45,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.evidence.checksums import find_backup_change, is_verified, may_fail_checksum
+from cursus.evidence.checksums import find_backup_change, is_intact, is_verified, may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference, LostKeys
 from cursus.formats.segment.record_checksums import Slot
@@ -117,6 +117,8 @@ def scrub(
         compare_snapshots(comparison, is_selected, result)
         if change := find_backup_change(comparison.backup.plan.findings):
             result.backup_changes[comparison.backup.name] = change
+        elif is_intact(comparison.backup.evidence):
+            result.verified_backups.append(comparison.backup.name)
     return result
 
 

@@ -6,7 +6,9 @@ from cursus.backup.series.decisions import Outcome
 
 def test_an_undetermined_verdict_does_not_make_a_good_backup(monkeypatch):
     lists = "offers offset_gaps comparisons differences snapshot_differences findings incidents"
-    document = {name: [] for name in (*lists.split(), "lost_keys", "removed_topics")}
+    document = {
+        name: [] for name in (*lists.split(), "lost_keys", "removed_topics", "verified_backups")
+    }
     document |= {"verdict": "undetermined", "data_may_be_missing": False, "behind_backup": False}
     monkeypatch.setattr(checks, "request_verdict", lambda *_, **__: document)
     assert checks.check_log_directory({}, []).outcome is Outcome.NO_RESULT

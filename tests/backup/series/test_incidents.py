@@ -344,6 +344,12 @@ def test_a_backup_without_its_manifest_restores_a_partition_that_has_lost_all_fi
     assert shop.read("rides") == shop.ledger["rides"]
 
 
+@full_size
+def test_a_good_night_does_not_read_the_last_backup_twice(nights, shop, monkeypatch):
+    monkeypatch.delattr(checks, "find_change")
+    assert [nights.run(), nights.run()] == ["good", "good"]
+
+
 def read_verdict(nights):
     return " ".join(run_printed(nights.list_commands()[0]).split())
 

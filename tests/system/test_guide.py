@@ -72,6 +72,11 @@ def test_the_examples_of_the_guide(tmp_path: Path, caplog) -> None:
                 assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'
                 continue
             assert printed_by(example) == shown, example
+        address, scope = f"127.0.0.1:{broker.port}", {}
+        exec(find_example("client-reference.md", "read_latest_values", address), scope)
+        with sync.Client(address) as client:
+            values = scope["read_latest_values"](client, "bills")
+        assert values == {b"customer-%d" % n: b"%d EUR" % (9950 + n) for n in range(50)}
     assert not [record for record in caplog.records if record.name == "cursus.client"]
 
 
@@ -138,22 +143,21 @@ def test_the_exactly_once_loop_survives_a_long_outage(tmp_path, monkeypatch, lin
     ("failure", "status"),
     [("raise ValueError", 1), ("os._exit(9)", 9), ("raise TransactionAborted('test')", 0)],
 )
-def test_the_program_for_kafka_users_survives_a_failure_in_the_middle(tmp_path, failure, status):
-    page = PAGE.with_name("coming-from-kafka.md").read_text("utf-8")
-    (example,) = (text for text, _ in EXAMPLE.findall(page) if "labelling-1" in text)
+def test_the_exactly_once_loop_survives_a_failure_in_the_middle(tmp_path, failure, status):
     with Broker(tmp_path, consumer_session_timeout_ms=4000) as broker:
-        example = example.replace("localhost:9000", broker.address)
+        example = find_example("client.md", "notify-1", broker.address)
         with sync.Client(broker.address) as client, sync.Producer(client) as producer:
-            client.create_topic("orders", 1)
+            client.create_topic("ledger", 1)
             for number in range(250):
-                producer.put("orders", f"order {number}", key=str(number % 7))
+                producer.put("ledger", f"order {number}", key=str(number % 7))
         fail = rf"\g<0>\n\1if next(puts) == 150: transaction.flush(); {failure}"
         failing = "import itertools, os; puts = itertools.count()\n"
         failing += re.sub(r"( +)transaction\.put.*", fail, example)
         assert subprocess.call([sys.executable, "-c", failing], timeout=120) == status
         with sync.Client(broker.address) as client:
-            assert client.committed("labelling", "orders", 0) == (100 if status else 250)
-        assert printed_by(example) == f"{sorted(b'ORDER %d' % n for n in range(250))}\n"
+            assert client.committed("notify", "ledger", 0) == (100 if status else 250)
+        notices = [b"%d: order %d" % (number % 7, number) for number in range(250)]
+        assert printed_by(example) == f"250\n{notices}\n"
 
 
 def find_example(page: str, word: str, address: str) -> str:
@@ -204,15 +208,14 @@ def test_each_bad_record_becomes_one_dead_letter_although_the_worker_is_killed(t
 
 
 @pytest.mark.parametrize(
-    ("page", "group", "source", "target", "count"),
+    ("group", "source", "target", "count"),
     [
-        ("client.md", "notify", "ledger", "notices", 500),
-        ("client.md", "booking", "transfers", "bookings", 1000),
-        ("coming-from-kafka.md", "labelling", "orders", "labels", 500),
+        ("notify", "ledger", "notices", 500),
+        ("booking", "transfers", "bookings", 1000),
     ],
 )
 def test_the_loops_get_no_warning_about_their_batches(
-    cursus_broker, caplog, page, group, source, target, count
+    cursus_broker, caplog, group, source, target, count
 ):
     def disturb():
         turn = next(turns)
@@ -223,7 +226,7 @@ def test_the_loops_get_no_warning_about_their_batches(
                 pass
 
     turns = iter(range(100))
-    example = find_example(page, f"{group}-1", cursus_broker.address)
+    example = find_example("client.md", f"{group}-1", cursus_broker.address)
     example = re.sub(r"( +)with client\.transaction.*", r"\g<0>\n\1    disturb()", example)
     with sync.Client(cursus_broker.address) as client:
         for topic in (source, target, "dead-letters"):

@@ -46,7 +46,8 @@ from inspect_db.bootstrap.steps import (
 )
 from inspect_db.check.renames import with_renames_reverted
 from inspect_db.failure import Failure
-from inspect_db.salvage import DirectorySalvage, open_backups, policies
+from inspect_db.salvage import DirectorySalvage, open_backups
+from inspect_db.salvage.backups import policies
 
 _UNEXPANDED_SHELL_SYNTAX: Final = re.compile(r"[$*?\[\]{}`]|^~")
 

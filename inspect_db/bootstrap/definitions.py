@@ -27,7 +27,11 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
-from inspect_db.salvage.policies import UNREADABLE, read_raw_manifest_entries, salvage_policy
+from inspect_db.salvage.backups.policies import (
+    UNREADABLE,
+    read_raw_manifest_entries,
+    salvage_policy,
+)
 
 #: Of a group's records with the same epoch, the one with the highest rank describes the group. A
 #: tombstone deletes it. Offset commits have rank 0, because a commit names a single topic, even if

@@ -32,7 +32,8 @@ from cursus.replay.suspects import (
 )
 from inspect_db.check import classification
 from inspect_db.incident.losses import Loss, count_loss
-from inspect_db.salvage import DirectorySalvage, commit_counts
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.metadata import commit_counts
 from inspect_db.salvage.orphans import Orphan
 
 OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"

@@ -27,8 +27,8 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
-from inspect_db.salvage import definitions
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.metadata import definitions
+from inspect_db.salvage.reading.log import Log
 
 OffsetsByGroup = dict[str, dict[PartitionKey, int]]
 

@@ -30,10 +30,10 @@ from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
 from inspect_db.salvage import DirectorySalvage
-from inspect_db.salvage.commit_counts import Commits, count_unwritten
-from inspect_db.salvage.frames import LENGTH_BYTES
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.log_end import explain_unproven_end, find_own_end
+from inspect_db.salvage.metadata.commit_counts import Commits, count_unwritten
+from inspect_db.salvage.reading.frames import LENGTH_BYTES
+from inspect_db.salvage.reading.log import Log
+from inspect_db.salvage.reading.log_end import explain_unproven_end, find_own_end
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 

@@ -26,8 +26,9 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import Loss, count_loss
-from inspect_db.salvage import DirectorySalvage, blocks, extents
-from inspect_db.salvage.log import Log
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.reading import blocks, extents
+from inspect_db.salvage.reading.log import Log
 
 
 def predict_new_offsets(

@@ -1,7 +1,8 @@
 """Build the steps that repair damaged snapshot files in a directory that is kept.
 
 Truncating a file at the damage is not enough. The lost part may have withdrawn an earlier snapshot
-(see ``salvage.snapshots``), which a broker would then serve again. So the steps empty the file.
+(see ``salvage.metadata.snapshots``), which a broker would then serve again. So the steps empty
+the file.
 """
 
 from __future__ import annotations

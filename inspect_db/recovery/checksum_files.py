@@ -23,7 +23,7 @@ from cursus import layout, restore
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import SLOT, ChecksumFile
 from cursus.restore.source import SavedLog
-from inspect_db.salvage.times import read_seconds
+from inspect_db.salvage.writing.times import read_seconds
 
 
 def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> None:

@@ -59,7 +59,7 @@ from inspect_db.recovery.work_dir import (
     open_staging,
     write_durably,
 )
-from inspect_db.salvage.backfill import is_about_expiry
+from inspect_db.salvage.backups.backfill import is_about_expiry
 from inspect_db.salvage.backups.passed_records import warn_from_report
 from inspect_db.salvage.run import salvage_and_keep_open
 

@@ -5,12 +5,18 @@ holds what a recovered broker would serve, and also records that no broker reads
 damaged part of a file, in deleted segments and in older formats. It is complete only if nothing in
 the directory shows a loss. Nothing is written to the log directory.
 
-Start with ``run``, and then ``directory``. For each partition, ``log`` finds the records and gaps,
-``originals`` replaces the records that fail their checksums, ``backfill`` fills gaps from backups,
-``overtaken`` takes back what conflicts with newer records,
-``backups.scrub`` compares the records with the backups, and ``partition`` writes the lines.
-``log_end`` and ``staleness`` decide whether more may be lost than the gaps show, and ``groups``
-which consumer offsets are provably exact. ``report`` sums it up.
+Start with ``run``, and then ``directory``, which uses the subpackages. Each of them imports only
+those before it:
+
+* ``metadata`` reads the topic definitions, the journal and the snapshots of aggregates.
+* ``reading`` finds the records and gaps of each partition.
+* ``backups`` compares the records with backups, and takes the lost and changed ones from there.
+* ``commits`` keeps committed transactions whole.
+* ``consumers`` decides which consumer offsets are provably exact.
+* ``writing`` writes the lines.
+
+``orphans`` compares undeclared topic directories with the live logs, ``leftover_search`` finds what
+only a backup has, and ``report`` sums it all up.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """

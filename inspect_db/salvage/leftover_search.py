@@ -13,14 +13,14 @@ from cursus import layout
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
-from inspect_db.salvage import definitions
-from inspect_db.salvage.backfill import may_have_more_records
 from inspect_db.salvage.backups import leftovers
+from inspect_db.salvage.backups.backfill import may_have_more_records
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.backups.expiry import find_expiry
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.directory import DirectorySalvage
+from inspect_db.salvage.metadata import definitions
 
 
 def list_leftovers(

@@ -34,12 +34,12 @@ from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects
 from inspect_db.salvage.backups.copies import Backup
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.reading.extents import (
     Extents,
     get_last_offsets,
     list_offset_spans,
 )
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 DeletionAdvice = Literal["only a copy", "empty", "keep", "unknown"]
 #: A partition, and a first and last offset in it.

@@ -20,13 +20,13 @@ from cursus.formats.recovery.salvage_report import (
 from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
-from inspect_db.salvage import definitions, later_release
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
+from inspect_db.salvage.consumers.staleness import Staleness
 from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage, LossPlace
 from inspect_db.salvage.leftover_search import list_leftovers
-from inspect_db.salvage.log_end import has_lost_end, warn_of_unproven_gaps
-from inspect_db.salvage.staleness import Staleness
+from inspect_db.salvage.metadata import definitions, later_release
+from inspect_db.salvage.reading.log_end import has_lost_end, warn_of_unproven_gaps
 
 #: Maximum number of leftovers of backups that each partition lists as problems.
 _MAX_LEFTOVERS: Final = 5

@@ -34,13 +34,13 @@ from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import with_renames_reverted
 from inspect_db.failure import Failure
-from inspect_db.salvage import policies
+from inspect_db.salvage.backups import policies
 from inspect_db.salvage.backups.copies import open_backups, reject_interrupted_replace
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.leftover_search import list_leftovers
-from inspect_db.salvage.output import abandon, create_directory, finish
 from inspect_db.salvage.report import build_report
-from inspect_db.salvage.workers import Progress
+from inspect_db.salvage.writing.output import abandon, create_directory, finish
+from inspect_db.salvage.writing.workers import Progress
 
 
 def salvage(

@@ -54,7 +54,7 @@ OTHER_FILES = {
     "inspect_db/load/from_reports.py": "the database that is being built",
     "inspect_db/load/update.py": "the database that is being built",
     "inspect_db/load/scan/worker.py": "the database that is being built",
-    "inspect_db/salvage/output.py": "the new directory for what is saved",
+    "inspect_db/salvage/writing/output.py": "the new directory for what is saved",
     "inspect_db/sources/__init__.py": "the unpacked copy of an archive",
     "inspect_db/sources/archives.py": "an archive, which it opens with open_preserving_atime",
     "inspect_db/recovery/checksum_files.py": "the new log directory",

@@ -19,8 +19,8 @@ READERS_OF_FINDINGS = [
     "incident/group_offsets.py",
     "incident/planner.py",
     "salvage/backups/comparison.py",
-    "salvage/definitions.py",
-    "salvage/problems.py",
+    "salvage/metadata/definitions.py",
+    "salvage/reading/problems.py",
 ]
 
 

@@ -174,25 +174,27 @@ def test_imports_go_down_only() -> None:
 
 #: The subpackages of each package from the bottom up, as in docs/design.md.
 SUBPACKAGES = {
-    "formats": "json segment consumer_offsets metadata recovery",
-    "replay": "rows survey checks changes",
-    "evidence": "fs scan",
-    "storage": "disk log metadata",
-    "broker": "partition coordinator",
-    "server": "context commands network monitoring",
-    "client": "network producer consumer",
+    "cursus.formats": "json segment consumer_offsets metadata recovery",
+    "cursus.replay": "rows survey checks changes",
+    "cursus.evidence": "fs scan",
+    "cursus.storage": "disk log metadata",
+    "cursus.broker": "partition coordinator",
+    "cursus.server": "context commands network monitoring",
+    "cursus.client": "network producer consumer",
+    "inspect_db.salvage": "metadata reading backups commits consumers writing",
 }
 
 
 @pytest.mark.parametrize("package", SUBPACKAGES)
 def test_a_subpackage_imports_only_those_before_it(package: str) -> None:
     order = SUBPACKAGES[package].split()
-    assert {it.parent.name for it in ROOT.glob(f"cursus/{package}/*/__init__.py")} == set(order)
+    folder = ROOT.joinpath(*package.split("."))
+    assert {it.parent.name for it in folder.glob("*/__init__.py")} == set(order)
     level = {
         module: n
         for n, name in enumerate(order)
         for module in SOURCES
-        if module.startswith(f"cursus.{package}.{name}.")
+        if module.startswith(f"{package}.{name}.")
     }
     found = imports(SOURCES)
     assert not [(it, name) for it in level for name in found[it] if level.get(name, -1) > level[it]]

@@ -14,7 +14,7 @@ from inspect_db.fixtures.case import replace_case
 from inspect_db.fleet import exports, tables
 from inspect_db.load import BuildOptions
 from inspect_db.recovery import finalise, work_dir
-from inspect_db.salvage import output
+from inspect_db.salvage.writing import output
 
 SMALL = "zero-tail-of-three-bytes"
 

@@ -41,7 +41,7 @@ run(storage.main, "backup validate --log-dir log")
 from cursus.evidence import parallel_scan as forked_scan
 from cursus.evidence.fs import hashing
 from cursus.host import threads
-from inspect_db.salvage import workers
+from inspect_db.salvage.writing import workers
 forked_scan.MIN_SHARE = forked_scan.MIN_SEGMENT = workers.MIN_SHARE = 1
 hashing._MIN_THREAD_BYTES = threads.MANY_FILES = 1
 now = " --as-of 2030-01-01"

@@ -55,7 +55,7 @@ SOURCES = (
     "cursus/broker/coordinator/transaction_coordinator.py",
     "cursus/broker/coordinator/transaction_state.py",
     "inspect_db/salvage/commits/*.py",
-    "inspect_db/salvage/transactions.py",
+    "inspect_db/salvage/metadata/transactions.py",
     # Compaction
     "cursus/storage/log/compaction.py",
     # The index of aggregates
@@ -76,8 +76,8 @@ SOURCES = (
     # The verdict on a loss, and the recovery from it
     "inspect_db/incident/*.py",
     "inspect_db/recovery/*.py",
-    "inspect_db/salvage/log_end.py",
-    "inspect_db/salvage/staleness.py",
+    "inspect_db/salvage/reading/log_end.py",
+    "inspect_db/salvage/consumers/staleness.py",
     # Which backups a series accepts and deletes
     "cursus/backup/series/*.py",
     "cursus/replay/offset_gaps.py",

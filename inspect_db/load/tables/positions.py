@@ -20,7 +20,8 @@ from cursus.replay.checks.later_groups import LaterResult, with_staged_offsets
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
-from inspect_db.salvage import DirectorySalvage, definitions
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.metadata import definitions
 
 
 def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:

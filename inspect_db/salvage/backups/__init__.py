@@ -1,8 +1,11 @@
 """Compare a log directory with its backups, and decide what a salvage may take from them.
 
-``copies`` opens the backups. ``comparison`` decides whether they hold the same logs, from the
-records that ``shared_records`` compares. ``scrub`` chooses the right version of each differing
-record, and ``from_copies`` chooses settings and groups. ``leftovers`` describes what remains only
-in a backup, and ``snapshots`` compares the snapshots of aggregates. ``superseded`` sets aside the
-backups from before an earlier recovery.
+Start with ``copies``, which opens the backups. ``superseded`` sets aside those from before an
+earlier recovery. ``comparison`` decides whether the others hold the same logs, from the records
+that ``shared_records`` compares.
+
+``originals`` replaces the records that fail their checksums, ``backfill`` fills gaps, and ``scrub``
+chooses the right version of each differing record. ``from_copies`` chooses settings and groups, and
+``policies`` collects the topics' policies. ``leftovers`` describes what remains only in a backup,
+and ``snapshots`` compares the snapshots of aggregates.
 """

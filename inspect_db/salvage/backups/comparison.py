@@ -40,8 +40,8 @@ from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, find_damaged_parts
 from inspect_db.check.renames import is_read_from_rescued_file
-from inspect_db.salvage import extents
 from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.originals import check_copies
 from inspect_db.salvage.backups.shared_records import (
     ChangeRun,
     SharedRecords,
@@ -49,8 +49,8 @@ from inspect_db.salvage.backups.shared_records import (
     compare_logs,
     is_same_record,
 )
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.originals import check_copies
+from inspect_db.salvage.reading import extents
+from inspect_db.salvage.reading.log import Log
 
 #: Besides the four relations above, ``truncated`` means that the topic was truncated after the
 #: backup, and ``newer`` that the backup has seen a truncation that the directory has not.

@@ -26,8 +26,8 @@ from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import Rename, view_of_one_folder, with_rotated_logs
 from inspect_db.failure import Failure
-from inspect_db.salvage.definitions import read_declared_topics
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.metadata.definitions import read_declared_topics
+from inspect_db.salvage.reading.log import Log
 
 
 @dataclass(frozen=True)

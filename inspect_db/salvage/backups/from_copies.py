@@ -30,10 +30,10 @@ from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_commits import epoch_of_commit
 from cursus.replay.plan import Plan
-from inspect_db.salvage import definitions
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.backups.superseded import begins_after
+from inspect_db.salvage.metadata import definitions
 
 
 class BackupDefinition(NamedTuple):

@@ -24,7 +24,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import SegmentScan
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.shared_records import read_chunks
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 
 def find_lost_records(

@@ -55,11 +55,11 @@ from inspect_db.check.scrub_result import Compared, Scrub
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.lost_keys import find_lost_records
+from inspect_db.salvage.backups.originals import is_original, list_replacements
 from inspect_db.salvage.backups.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
 from inspect_db.salvage.backups.snapshots import compare_snapshots
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.originals import is_original, list_replacements
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.metadata.transactions import Journal
+from inspect_db.salvage.reading.log import Log
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
 _INTERNAL: Final = layout.INTERNAL_TOPIC

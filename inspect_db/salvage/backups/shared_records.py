@@ -47,14 +47,14 @@ from cursus.formats.segment.columns import (
 from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition
-from inspect_db.salvage import blocks
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.extents import (
     Extent,
     Extents,
     Mask,
     overlaps_another,
 )
-from inspect_db.salvage.frames import LENGTH_BYTES, Segment, split_into_records
+from inspect_db.salvage.reading.frames import LENGTH_BYTES, Segment, split_into_records
 
 #: This many anchors in a row show that the records before them belong to one history.
 ENOUGH_ANCHORS: Final = 4

@@ -35,7 +35,7 @@ from cursus.replay.interfaces import ByteSource, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.check.scrub_result import Compared, Scrub, SnapshotDifference
 from inspect_db.salvage.backups.comparison import Comparison
-from inspect_db.salvage.snapshots import is_withdrawal
+from inspect_db.salvage.metadata.snapshots import is_withdrawal
 
 _PIECE_BYTES: Final = 1 << 18
 _position_of: Final = attrgetter("position")

@@ -17,7 +17,7 @@ from cursus.formats.record import Record
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.transaction_records import TransactionKey
-from inspect_db.salvage.transactions import Journal, index_by_sequence
+from inspect_db.salvage.metadata.transactions import Journal, index_by_sequence
 
 _CONTENT: Final[Callable[[Record], object]] = attrgetter(
     "producer_id", "key", "payload", "event_type", "schema_version", "aggregate_version", "metadata"

@@ -12,6 +12,7 @@ from cursus.formats.segment.record_checksums import CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
+from inspect_db.salvage.backups.originals import check_copies
 from inspect_db.salvage.commits.incomplete import Incomplete, find_incomplete
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
 from inspect_db.salvage.commits.missing_parts import (
@@ -25,12 +26,11 @@ from inspect_db.salvage.commits.runs import insert_runs, iter_runs, select_runs
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.commits.suspects import Suspects
 from inspect_db.salvage.commits.witness import JournalWitness
-from inspect_db.salvage.extents import covers_offsets
-from inspect_db.salvage.journal_segment import JournalSegment
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.originals import check_copies
-from inspect_db.salvage.overtaken import withdraw_overtaken_copies
-from inspect_db.salvage.transactions import Decisions, Entry, Journal
+from inspect_db.salvage.metadata.transactions import Decisions, Entry, Journal
+from inspect_db.salvage.reading.extents import covers_offsets
+from inspect_db.salvage.reading.journal_segment import JournalSegment
+from inspect_db.salvage.reading.log import Log
+from inspect_db.salvage.reading.overtaken import withdraw_overtaken_copies
 
 
 @dataclass(frozen=True, slots=True)

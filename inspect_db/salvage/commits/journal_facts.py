@@ -29,8 +29,8 @@ from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_p
 from inspect_db.salvage.commits.room import Room
 from inspect_db.salvage.commits.runs import EPOCH_LIMIT, is_among
 from inspect_db.salvage.commits.survey import Survey
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import Commit, Journal
+from inspect_db.salvage.metadata.transactions import Commit, Journal
+from inspect_db.salvage.reading.log import Log
 
 #: The number of lost records that are searched among the restored ones of a log.
 _SAMPLE: Final = 16

@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from cursus import layout
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 #: The ``stop`` of a range at the end of a log. Checkpoints lag, so they do not prove its size.
 OPEN_END: Final = layout.MAX_OFFSET + 1

@@ -28,7 +28,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.rows.completed_transactions import EPOCH_BITS
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange, LostRanges
 from inspect_db.salvage.commits.runs import NO_MARKER, Run, Runs, group_runs, iter_runs
-from inspect_db.salvage.transactions import Commit
+from inspect_db.salvage.metadata.transactions import Commit
 
 
 class MissingPart(NamedTuple):

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.salvage.commits.runs import ABORT, COMMIT, NO_MARKER
 from inspect_db.salvage.commits.survey import Survey
-from inspect_db.salvage.transactions import COMMIT_STATES, Journal
+from inspect_db.salvage.metadata.transactions import COMMIT_STATES, Journal
 
 
 def prove_commits(

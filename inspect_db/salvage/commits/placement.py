@@ -26,7 +26,7 @@ from cursus.formats.record import Record
 from inspect_db.salvage.commits.lost_ranges import LostRange, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.room import Room
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 
 def place_copies(

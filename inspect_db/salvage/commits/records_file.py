@@ -21,7 +21,7 @@ from cursus.formats.recovery.incomplete_transactions import (
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.salvage.commits.examination import Examination
 from inspect_db.salvage.commits.missing_parts import MissingPart
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 #: The records of this many transactions are in memory at once.
 _BATCH_SIZE: Final = 1024

@@ -14,8 +14,8 @@ from cursus import layout
 from cursus.formats.record import Record, encode_frame, encoded_size
 from inspect_db.salvage.commits.comparison import differs_only_by_zeros
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange
-from inspect_db.salvage.frames import LENGTH_BYTES, Hole, Segment
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.frames import LENGTH_BYTES, Hole, Segment
+from inspect_db.salvage.reading.log import Log
 
 #: No record has this many zeros outside its payload, so they show that a disk has zeroed bytes.
 _ZEROED: Final = bytes(64)

@@ -16,7 +16,6 @@ from cursus.formats.segment.columns import RecordColumns
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition
-from inspect_db.salvage import blocks
 from inspect_db.salvage.commits.comparison import JournalComparison
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
 from inspect_db.salvage.commits.runs import (
@@ -34,8 +33,9 @@ from inspect_db.salvage.commits.runs import (
     merge_runs,
     select_runs,
 )
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import Entry, Journal
+from inspect_db.salvage.metadata.transactions import Entry, Journal
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.log import Log
 
 
 class Survey:

@@ -19,8 +19,8 @@ from inspect_db.salvage.commits.journal_facts import JournalFacts
 from inspect_db.salvage.commits.lost_ranges import LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.survey import Survey
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import Commit, Journal
+from inspect_db.salvage.metadata.transactions import Commit, Journal
+from inspect_db.salvage.reading.log import Log
 
 
 class JournalWitness:

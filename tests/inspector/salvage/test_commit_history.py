@@ -8,7 +8,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
 from cursus.formats.segment.control_record import commit_marker
 from inspect_db.salvage.commits.history import CommitHistory
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.metadata.transactions import Journal
 
 
 @pytest.mark.parametrize(

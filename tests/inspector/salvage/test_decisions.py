@@ -7,7 +7,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
 from cursus.replay.checks.transactions import replay_journal
-from inspect_db.salvage.transactions import Commit, Decisions, Journal
+from inspect_db.salvage.metadata.transactions import Commit, Decisions, Journal
 
 PAY, ORDERS = (b"pay", 0), ("orders", 0)
 FIRST = Record(transactional_id=b"pay", sequence=1, payload=b"first")

@@ -14,12 +14,14 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.evidence.scan.resync import FramesAfterDamage
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
-from inspect_db.salvage import blocks, frames, salvage_with_report
+from inspect_db.salvage import salvage_with_report
+from inspect_db.salvage.reading import blocks, frames
 
 IN_WORKERS = """
 import os, signal, sys
 from inspect_db.__main__ import main
-from inspect_db.salvage import directory, workers
+from inspect_db.salvage import directory
+from inspect_db.salvage.writing import workers
 workers.MIN_SHARE, workers.usable_processes = 1, lambda: 2
 {}
 main()

@@ -15,7 +15,7 @@ import errno, mmap, os, sys, threading
 from cursus.console import progress
 from cursus.evidence import parallel_scan as forked_scan
 from inspect_db.__main__ import main
-from inspect_db.salvage import workers
+from inspect_db.salvage.writing import workers
 
 def refuse(*_arguments):
     raise OSError(errno.EAGAIN, "limited")

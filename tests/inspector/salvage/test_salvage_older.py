@@ -14,7 +14,8 @@ from cursus import layout
 from cursus.formats.recovery import salvage_report
 from cursus.formats.recovery.jsonl import from_json_data
 from inspect_db.cli.program import run
-from inspect_db.salvage import extents, salvage_with_report
+from inspect_db.salvage import salvage_with_report
+from inspect_db.salvage.reading import extents
 
 WITH_MANIFEST = {"aug04-clean", "aug18-clean", "aug18-roll", "mar-up-to-aug18"}
 WITHOUT_KEYS = {"jan08-clean", "mar-clean", "mar-roll", "apr-clean"}

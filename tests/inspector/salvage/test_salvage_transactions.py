@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from support import interleaved_logs as logs
 
 from inspect_db.check.judgement import open_and_check
-from inspect_db.salvage import DirectorySalvage, blocks, extents, salvage_with_report
-from inspect_db.salvage.transactions import Decisions, Journal
+from inspect_db.salvage import DirectorySalvage, salvage_with_report
+from inspect_db.salvage.metadata.transactions import Decisions, Journal
+from inspect_db.salvage.reading import blocks, extents
 from inspect_db.sources import open_source
 
 STATES = ["open", "committing", "committed", "committed", "aborted"]

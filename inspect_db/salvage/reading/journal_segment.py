@@ -11,8 +11,8 @@ from cursus import layout
 from cursus.formats.record import Record, decode, encode_frame
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import SegmentRef
-from inspect_db.salvage.extents import EXTENT_DTYPE, Extent
-from inspect_db.salvage.frames import LENGTH_BYTES, Readable
+from inspect_db.salvage.reading.extents import EXTENT_DTYPE, Extent
+from inspect_db.salvage.reading.frames import LENGTH_BYTES, Readable
 
 
 class JournalSegment:

@@ -22,12 +22,17 @@ from cursus.formats.segment.control_record import commit_marker
 from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED, ChecksumFile, Slot
 from cursus.replay.changed_records import open_checksums
 from cursus.replay.interfaces import Evidence
-from inspect_db.salvage import blocks
 from inspect_db.salvage.backups.copies import Backup
-from inspect_db.salvage.extents import NO_EXTENTS, Extents, merge_adjacent
-from inspect_db.salvage.frames import LENGTH_BYTES, FrameSource, read_extents, split_into_records
-from inspect_db.salvage.log import Log, group_filled_ranges
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.metadata.transactions import Journal
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.extents import NO_EXTENTS, Extents, merge_adjacent
+from inspect_db.salvage.reading.frames import (
+    LENGTH_BYTES,
+    FrameSource,
+    read_extents,
+    split_into_records,
+)
+from inspect_db.salvage.reading.log import Log, group_filled_ranges
 
 
 def is_original(record: Record, slot: Slot) -> bool:

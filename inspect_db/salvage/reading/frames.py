@@ -59,7 +59,7 @@ from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentS
 from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.reading.extents import (
     EXTENT_DTYPE,
     NO_EXTENTS,
     Extent,

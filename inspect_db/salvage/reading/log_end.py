@@ -26,7 +26,7 @@ from cursus.catalogue import INCIDENTS, Trait, codes_with
 from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 #: Findings that a clean stop does not leave. A missing checkpoint may not have been written yet.
 _SIGNS_OF_NO_CLEAN_STOP: Final = frozenset(

@@ -47,12 +47,13 @@ from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex, Snap
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import is_unwritten_tail
 from inspect_db.check.scrub_result import Scrub, describe_loss
-from inspect_db.salvage import blocks, output
 from inspect_db.salvage.commits.history import CommitHistory
-from inspect_db.salvage.extents import Extent, Extents, list_unchecked_ranges
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.snapshots import drop_withdrawn, find_doubtful_positions
-from inspect_db.salvage.times import SECOND, fill_seconds, get_own_second
+from inspect_db.salvage.metadata.snapshots import drop_withdrawn, find_doubtful_positions
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.extents import Extent, Extents, list_unchecked_ranges
+from inspect_db.salvage.reading.log import Log
+from inspect_db.salvage.writing import output
+from inspect_db.salvage.writing.times import SECOND, fill_seconds, get_own_second
 
 #: The subdirectories of a salvage. The main files are at the top.
 _MAIN = ""

@@ -25,11 +25,11 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Gap, Reason
 from cursus.replay.losses import never_loses_log_start
 from cursus.replay.survey.partition_files import PartitionListing
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.reading.extents import (
     Extents,
     get_last_offsets,
 )
-from inspect_db.salvage.frames import Segment
+from inspect_db.salvage.reading.frames import Segment
 
 
 def _can_head_expire(

@@ -27,9 +27,9 @@ import numpy as np
 from cursus import layout
 from cursus.formats.record import Record
 from cursus.formats.segment.columns import RecordColumns, from_records
-from inspect_db.salvage import blocks
-from inspect_db.salvage.extents import Extents
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.extents import Extents
+from inspect_db.salvage.reading.log import Log
 
 #: Records of short extents are converted to columns in groups of this size.
 _GROUP_SIZE: Final = 4096

@@ -23,10 +23,10 @@ from inspect_db.check.scrub_result import Scrub
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.backups.from_copies import find_backup_only_groups
-from inspect_db.salvage.last_commits import FallbackOffsets, find_fallback_offsets
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.positions import Positions, find_positions, restrict_positions
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.consumers.last_commits import FallbackOffsets, find_fallback_offsets
+from inspect_db.salvage.consumers.positions import Positions, find_positions, restrict_positions
+from inspect_db.salvage.metadata.transactions import Journal
+from inspect_db.salvage.reading.log import Log
 
 
 @dataclass

@@ -21,9 +21,9 @@ from cursus.replay.plan import Plan
 from cursus.replay.suspects import StoragePart, collect_names, collect_suspects, have_common_part
 from inspect_db.check import classification
 from inspect_db.check.foreign_journal import find_disowned_journal
-from inspect_db.salvage.commit_counts import count_committed_records, count_unwritten
-from inspect_db.salvage.groups import GroupSalvage
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.consumers.groups import GroupSalvage
+from inspect_db.salvage.metadata.commit_counts import count_committed_records, count_unwritten
+from inspect_db.salvage.metadata.transactions import Journal
 
 #: Yields each short log, with the text that says what shows it.
 _Signs = Iterator[tuple[PartitionKey, str]]

@@ -29,7 +29,7 @@ from cursus.replay.older_generations import has_manifest
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
 from cursus.replay.suspects import StoragePart, find_involved_parts
-from inspect_db.salvage import later_release
+from inspect_db.salvage.metadata import later_release
 
 #: Maximum number of findings that are quoted for the directory, a topic or a partition.
 _MAX_QUOTED: Final = 5

@@ -51,7 +51,6 @@ from cursus.replay.checks.journal_commits import commit_applies, epoch_of_commit
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.losses import concerns_salvage
 from cursus.replay.plan import Plan
-from inspect_db.salvage import blocks, definitions
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.offset_limits import (
     Limits,
@@ -59,9 +58,11 @@ from inspect_db.salvage.backups.offset_limits import (
     find_limits,
     find_revived_groups,
 )
-from inspect_db.salvage.frames import HEADER_BYTES, LENGTH_BYTES
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import COMMIT_STATES, Journal
+from inspect_db.salvage.metadata import definitions
+from inspect_db.salvage.metadata.transactions import COMMIT_STATES, Journal
+from inspect_db.salvage.reading import blocks
+from inspect_db.salvage.reading.frames import HEADER_BYTES, LENGTH_BYTES
+from inspect_db.salvage.reading.log import Log
 
 _END: Final = layout.MAX_OFFSET
 #: The broker never creates more partitions of ``__consumer_offsets``.

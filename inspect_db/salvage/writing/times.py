@@ -23,10 +23,10 @@ from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.changed_records import open_checksums
 from inspect_db.salvage.backups.comparison import Comparison
-from inspect_db.salvage.extents import Extents, covers_offsets, get_last_offsets
-from inspect_db.salvage.frames import Segment
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.originals import check_in_file, iter_checksums
+from inspect_db.salvage.backups.originals import check_in_file, iter_checksums
+from inspect_db.salvage.reading.extents import Extents, covers_offsets, get_last_offsets
+from inspect_db.salvage.reading.frames import Segment
+from inspect_db.salvage.reading.log import Log
 
 SECOND: Final = np.uint32
 

@@ -19,7 +19,7 @@ from cursus.replay.interfaces import Evidence, OpenSource, SegmentRef, SegmentSc
 from cursus.replay.losses import concerns_salvage
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.reading.log import Log
 
 
 def mend_plan(

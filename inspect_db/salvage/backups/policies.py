@@ -24,7 +24,7 @@ from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.salvage.backups.comparison import Comparison
-from inspect_db.salvage.definitions import read_declared_topics
+from inspect_db.salvage.metadata.definitions import read_declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20
 #: The policy of a topic with only a compaction marker, which shows neither who had access, nor

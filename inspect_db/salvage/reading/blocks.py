@@ -33,10 +33,10 @@ from cursus.formats.segment.columns import (
     record_prefix,
 )
 from cursus.formats.segment.text_column import Mask, TextColumn
-from inspect_db.salvage.extents import Extent, Extents
-from inspect_db.salvage.frames import LENGTH_BYTES, FrameSource
-from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import Entry
+from inspect_db.salvage.metadata.transactions import Entry
+from inspect_db.salvage.reading.extents import Extent, Extents
+from inspect_db.salvage.reading.frames import LENGTH_BYTES, FrameSource
+from inspect_db.salvage.reading.log import Log
 
 #: Below this number of records, columns are slower than single records.
 MIN_COLUMN_RECORDS: Final = 64

@@ -31,11 +31,11 @@ from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from inspect_db.salvage import definitions
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import find_backup_offsets
 from inspect_db.salvage.backups.offset_limits import Limits, lower_offsets
-from inspect_db.salvage.positions import GroupEpoch, Positions
+from inspect_db.salvage.consumers.positions import GroupEpoch, Positions
+from inspect_db.salvage.metadata import definitions
 
 _UNDATED: Final = "undated"
 _SECOND_NS: Final = 1_000_000_000

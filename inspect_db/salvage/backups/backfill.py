@@ -41,17 +41,17 @@ from inspect_db.salvage.backups.comparison import (
     find_nearest_offsets,
 )
 from inspect_db.salvage.backups.expiry import Expiry, find_expiry
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.backups.originals import check_copies
+from inspect_db.salvage.reading.extents import (
     NO_EXTENTS,
     Extents,
     continues_previous,
     find_common_spans,
     list_offset_spans,
 )
-from inspect_db.salvage.frames import split_into_records
-from inspect_db.salvage.log import Log, group_filled_ranges
-from inspect_db.salvage.originals import check_copies
-from inspect_db.salvage.overtaken import withdraw_overtaken_copies
+from inspect_db.salvage.reading.frames import split_into_records
+from inspect_db.salvage.reading.log import Log, group_filled_ranges
+from inspect_db.salvage.reading.overtaken import withdraw_overtaken_copies
 
 _END: Final = layout.MAX_OFFSET
 _MAY_HAVE_EXPIRED: Final = "retention may have removed them"

@@ -43,8 +43,8 @@ from cursus.replay.losses import concerns_salvage
 from cursus.replay.partial import INCREMENTAL
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, find_involved_parts
-from inspect_db.salvage import later_release
-from inspect_db.salvage.transactions import COMMIT_STATES
+from inspect_db.salvage.metadata import later_release
+from inspect_db.salvage.metadata.transactions import COMMIT_STATES
 
 _OFFSETS_DEPEND_ON: Final = frozenset({layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
 

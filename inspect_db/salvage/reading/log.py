@@ -43,7 +43,7 @@ from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
-from inspect_db.salvage.extents import (
+from inspect_db.salvage.reading.extents import (
     EXTENT_DTYPE,
     NO_EXTENTS,
     Extent,
@@ -59,10 +59,16 @@ from inspect_db.salvage.extents import (
     merge_adjacent,
     overlaps_another,
 )
-from inspect_db.salvage.frames import FrameSource, Hole, Segment, read_extents, split_into_records
-from inspect_db.salvage.gaps import GapClassifier
-from inspect_db.salvage.journal_segment import JournalSegment
-from inspect_db.salvage.problems import list_known_ends, predates_manifests
+from inspect_db.salvage.reading.frames import (
+    FrameSource,
+    Hole,
+    Segment,
+    read_extents,
+    split_into_records,
+)
+from inspect_db.salvage.reading.gaps import GapClassifier
+from inspect_db.salvage.reading.journal_segment import JournalSegment
+from inspect_db.salvage.reading.problems import list_known_ends, predates_manifests
 
 
 class Log:

@@ -10,7 +10,7 @@ import os
 
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.metadata.transactions import Journal
 
 #: For each partition, the number of records of each transactional ID and epoch.
 Commits = dict[PartitionKey, dict[tuple[str, int], int]]

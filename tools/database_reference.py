@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from itertools import groupby
 from typing import Final
@@ -60,7 +59,7 @@ def _overview(objects: Mapping[str, SchemaObject]) -> list[str]:
     """Return a table of the most useful tables and views, each with its first sentence."""
     lines = ["## The most useful tables\n", "| Table or view | Content |\n|---|---|"]
     for name in _MOST_USEFUL:
-        summary = re.split(r"(?<=\.) ", objects[name].comment)[0]
+        summary = objects[name].summary
         lines.append(f"| [`{name}`](#{name}) | {_cell(summary)} |")
     return [*lines, ""]
 

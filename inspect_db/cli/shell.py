@@ -179,7 +179,7 @@ class Shell:
         name, *words = line.split()
         match name, *words:
             case (".tables",):
-                ours = [(item.name, item.comment) for item in schema_objects().values()]
+                ours = [(item.name, item.summary) for item in schema_objects().values()]
                 own = list_user_tables(self._source.connect())
                 show_list([*ours, *((safe_text(table), "") for table in own)])
             case ".schema", table if table in schema_objects():

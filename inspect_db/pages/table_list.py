@@ -47,10 +47,7 @@ def _describe_tables() -> dict[str, tuple[str, str]]:
         for name in re.findall(r"^create (?:table|view) (\w+)", text, re.MULTILINE):
             if name in objects:
                 headings.setdefault(name, SUBJECTS[script])
-    return {
-        name: (heading, re.split(r"(?<=\.) ", objects[name].comment)[0])
-        for name, heading in headings.items()
-    }
+    return {name: (heading, objects[name].summary) for name, heading in headings.items()}
 
 
 def group_tables(tables: Iterable[Mapping[str, Any]]) -> dict[str | None, list[JsonObject]]:

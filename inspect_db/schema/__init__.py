@@ -191,6 +191,11 @@ class SchemaObject:
     deprecated: dict[str, str] = field(default_factory=dict)
 
     @property
+    def summary(self) -> str:
+        """The first sentence of the description, for lists of tables."""
+        return re.split(r"(?<=\.) ", self.comment)[0]
+
+    @property
     def hidden(self) -> bool:
         """Is this an internal table?
 

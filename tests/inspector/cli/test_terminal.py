@@ -157,7 +157,9 @@ def test_the_shell_reads_a_pipe_and_says_when_something_failed() -> None:
 
 def test_the_commands_of_the_shell() -> None:
     assert "\n.wide " in pipe_into_shell(".help").stdout
-    assert pipe_into_shell(".tables").stdout.startswith("build ")
+    tables = pipe_into_shell(".tables").stdout
+    assert tables.startswith("build ")
+    assert "schema" not in tables, "what older databases lack is left to .schema"
     assert "\nfirst_offset " in pipe_into_shell(".schema damage").stdout
     assert "\n  unread " in pipe_into_shell(".queries").stdout
     assert pipe_into_shell(".schema nowhere").return_value == 1

@@ -100,7 +100,8 @@ def command(
 
     Run this command after the steps of `inspect-db bootstrap-plan`. It compares the topics and
     groups of the broker with those in the file. Then it makes a test commit, asks you to restart
-    the broker, and checks that the committed offset has survived.
+    the broker, and checks that the committed offset has survived. These are the last two steps of
+    a clean bootstrap: see docs/clean-bootstrap.md.
 
     \b
     Example:

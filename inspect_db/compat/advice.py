@@ -28,8 +28,11 @@ OUTDATED_STEPS_NOTE: Final = (
 
 def current_advice(code: str, stored_advice: str, schema_version: int) -> str:
     """Return the advice to show for a finding: the stored text, unless it is outdated."""
-    if schema_version >= 6:
-        # Only the advice for older storage has changed since version 0.3.0.
+    if schema_version > 6:
+        return stored_advice
+    if schema_version == 6:
+        # Versions 0.3.0 and 0.4.0 wrote this schema. Of their texts, only the two that 0.3.0 had
+        # for older storage are outdated, and only those have these words.
         if "clean bootstrap" not in stored_advice:
             return stored_advice
         return release.OLDER_FORMAT if "bootstrap-plan" in stored_advice else release.OLDER_DAMAGE

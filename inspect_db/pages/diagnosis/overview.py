@@ -16,6 +16,7 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
+from cursus.replay.release import CLEAN_BOOTSTRAP_HINT
 from cursus.replay.verdict_text import DOUBTFUL, HEADLINES
 from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
@@ -54,6 +55,7 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         word, sentence    the verdict's headline, and one sentence that explains it
         clean             true if there is nothing to recover, so that the page omits the steps
         release           a notice if another release of the broker has written the directory
+        release_hint      where to read on, if that release is an older one
         incidents         what has probably happened, such as a crash or a lost file
         impact, way_out   the affected records, and the recovery steps for the operator
         steps, actions    the phases of a broker's startup, and the files that it would change
@@ -75,6 +77,7 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
     word, sentence = read_headline(connection, build["verdict"])
     is_partial = coverage_of(connection) is not None
     assessment = read_assessment(connection)
+    release = read_release(connection)
     return {
         **read_partial_note(connection),
         "build": build,
@@ -85,7 +88,8 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         and word.startswith("STARTS CLEAN")
         and _needs_only_a_start(assessment),
         "starts_despite_loss": word in _STARTS_DESPITE_LOSS,
-        "release": read_release(connection).notice or None,
+        "release": release.notice or None,
+        "release_hint": CLEAN_BOOTSTRAP_HINT if release.age == "older" else None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
         # Are the stored recovery steps for the operator out of date?

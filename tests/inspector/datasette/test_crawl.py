@@ -141,6 +141,7 @@ def test_stored_advice_gives_way_to_the_current_one(release, kind):
         text = site.page(HOME + page)
         assert not re.search(OLD_ADVICE, text), page
         assert "inspect-db verdict" in text
+        assert ("docs/clean-bootstrap.md" in text) == (kind == "older-release"), page
 
 
 def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):

@@ -26,6 +26,7 @@ BUILT = {
     "aug04": "July or August 2026",
     "aug18": "of August 2026",
 }
+GUIDE = "docs/clean-bootstrap.md"
 OLDER = "An older release of Cursus wrote this directory"
 
 
@@ -41,7 +42,7 @@ def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
     inspect_db.build(logs, tmp_path / "a.db")
     text = page(logs)
     assert re.match(rf"{OLDER}: .*{BUILT[build]}.*\. This is not damage\.\n", text)
-    assert text.count("What to do") == text.count("Nothing converts") == 1
+    assert text.count("What to do") == text.count("Nothing converts") == text.count(GUIDE) == 1
     assert not re.search("At risk|later release|whole directory again|Also found", text)
     assert ("the keys of records" in text) == name.startswith(("jan08", "mar", "apr"))
     assert ("the settings of topics" in text) == (not build.startswith("aug"))
@@ -67,7 +68,11 @@ def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
 def test_the_pages_name_the_release_and_the_historical_lag(tmp_path):
     inspect_db.build(older_storage.unpack_log_dir("jul04-clean", tmp_path), tmp_path / "old.db")
     site = Site({"old": tmp_path / "old.db"})
-    assert OLDER in site.page("/-/cursus/old")
+    assert re.search(f"{OLDER}.*{GUIDE}", site.page("/-/cursus/old"))
+    # The words "clean bootstrap" do not make this advice outdated.
+    advice = judge(str(tmp_path / "old.db")).first_cause.action
+    assert re.fullmatch(f"Nothing converts.*clean bootstrap.*{GUIDE}.", advice)
+    assert "Nothing converts" in site.page("/-/cursus/old/findings")
     assert re.search(r"Historical lag.*billing.*>118<", site.page("/-/cursus/old/groups"), re.S)
     assert "20, with 45 records unread" in site.page("/-/cursus/old/group/billing")
 
@@ -81,6 +86,7 @@ def test_damage_in_older_storage_is_named_beside_its_age(name, tmp_path):
     text = page(logs)
     assert re.match(rf"{OLDER}.*, but some of its files are also damaged", text)
     assert "orders/partition_1_" in text.partition("Also found")[2]
+    assert GUIDE in text
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Keep the databases and the SQL of earlier releases working. See docs/compatibility.md.
+"""Keep the databases and the SQL of earlier releases working. See docs/upgrading.md.
 
 - ``in_place.py`` adds the few columns that a database of schema 10 or 11 lacks.
 - ``copies.py`` holds the temporary copies through which older databases are read.

@@ -1,5 +1,5 @@
 -- The documented tables and views of schema 2, for programs that were written against it. No
--- listing shows them. docs/compatibility.md names their replacements.
+-- listing shows them. docs/upgrading.md names their replacements.
 
 create table unreachable_runs (
     file_id integer not null,

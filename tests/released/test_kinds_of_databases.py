@@ -21,7 +21,7 @@ from inspect_db.sql import catalogue, session
 AS_OF = "2027-01-01T00:00:00Z"
 BEFORE_0_3 = {"244212b", "0.2.0"}
 DIRECTORIES = {"directory", "hash", "orphan", "older-release", "later-release"}
-#: Columns of schema 2 that have another form today. docs/compatibility.md gives the reasons.
+#: Columns of schema 2 that have another form today. docs/upgrading.md gives the reasons.
 OTHER_FORM = {"built_at", "as_of", "updated_at", "canonical", "shape_id", "detail"}
 #: Its answers that were wrong for this evidence.
 CORRECTED = {

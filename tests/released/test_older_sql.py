@@ -23,7 +23,7 @@ from inspect_db.schema import empty_database, expand, schema_scripts
 from inspect_db.sql import catalogue, session
 from inspect_db.values import to_sql_difference, to_sql_number
 
-#: docs/compatibility.md gives the reasons for these differences.
+#: docs/upgrading.md gives the reasons for these differences.
 OTHER_ROWS = {"group_lives", "space", "producer_gaps"}
 OTHER_VALUES = {
     "build": {"built_at", "as_of"},

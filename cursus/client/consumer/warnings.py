@@ -2,7 +2,7 @@
 
 The consumer logs these texts, and the command line prints them.
 
-Source: docs/groups-and-offsets.md.
+Source: docs/client-reference.md.
 """
 
 from __future__ import annotations

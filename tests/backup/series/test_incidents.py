@@ -204,8 +204,9 @@ def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, sh
     shop.change(b"ride 1-1", b"ride 9-1")
     nights.run()
     printed = "\n".join(nights.lines).replace(str(nights.root), "")
-    page = (Path(__file__).parents[3] / "docs" / "backup.md").read_text("utf-8")
-    assert textwrap.indent(printed, "    ") in page
+    page = (Path(__file__).parents[3] / "docs" / "backup-reference.md").read_text("utf-8")
+    unwrapped = page.replace("\n      ", " ")
+    assert textwrap.indent(printed, "    ") in unwrapped
     assert nights.run() == "suspect"
     nights.repair()
     assert shop.read("rides") == shop.ledger["rides"]

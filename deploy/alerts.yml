@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/broker-reference.md explains the metrics.
+# Alert rules for Prometheus. See docs/monitoring.md, and docs/broker-reference.md for the metrics.
 groups:
   - name: cursus
     rules:

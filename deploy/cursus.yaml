@@ -33,7 +33,7 @@ log_format: text
 # tls_key_path: /etc/cursus/broker.key
 
 # Users and their permissions: admin, topic.read, topic.write, group, transaction, or *.
-# docs/running-a-broker.md lists the permissions for each task.
+# docs/configuration.md lists the permissions for each task.
 # Write a different secret after each "token:", or the broker does not start.
 # This command prints one: head -c 24 /dev/urandom | base64
 # Make sure that only the broker can read this file (chmod 640, group cursus).

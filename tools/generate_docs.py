@@ -9,14 +9,12 @@ the schema, queries from their headers, and the Python API from its docstrings.
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 
 import click
-import yaml
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -231,35 +229,12 @@ def commands_page() -> str:
     return "\n".join(lines)
 
 
-def _list_alerts() -> Iterator[str]:
-    yield "## Alerts\n"
-    yield (
-        "These are the [alert rules](../deploy/README.md#alerts) of `deploy/alerts.yml`. An alert\n"
-        "with a delay fires when the condition of its rule has held for that long.\n"
-    )
-    yield "| Alert | Meaning | What to do |\n|---|---|---|"
-    (group,) = yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text("utf-8"))["groups"]
-    for rule in group["rules"]:
-        if "alert" in rule:
-            delay = f", delay {rule['for']}" if "for" in rule else ""
-            title = f"`{rule['alert']}` <br>{rule['labels']['severity']}{delay}"
-            texts = (rule["annotations"][key] for key in ("summary", "description"))
-            yield f"| {title} | {' | '.join(map(_format_annotation, texts))} |"
-
-
-def _format_annotation(text: str) -> str:
-    """Show the labels in a template of Prometheus as placeholders, and link the pages it names."""
-    text = re.sub(r"\{\{ with (\S+) }}(.*?)\{\{ \. }}", r"\2{{ \1 }}", text)
-    text = text.replace("{{ else }}", " or ").replace("{{ end }}", "")
-    text = re.sub(r"\{\{ \$labels\.(\w+) }}", lambda match: match[1].upper(), text)
-    return re.sub(
-        r"docs/([\w-]+\.md#([\w-]+))",
-        lambda match: f"[{match[2].replace('-', ' ').capitalize()}]({match[1]})",
-        text,
-    )
-
-
 ALERT_DETAILS = """\
+## Alerts
+
+[Monitoring](monitoring.md) says what to do about each alert, and
+[deploy/alerts.yml](../deploy/alerts.yml) has its exact condition and delay.
+
 ### Alerts about missing and unread data
 
 `CursusDataMissing` fires for each topic in which the startup check found a loss, or a possible
@@ -288,9 +263,49 @@ retention removes it.
 retention removes the records of the transaction, the consumers stay blocked until you restart the
 broker.
 
-[The alerts about consumers](running-a-broker.md#alerts-about-consumers) use `record_lag`. That
-metric also counts lost offsets, and aborted records that another broker has written to the log. If
-a log ends with these, a group that has read everything can raise an alert until the next record.
+### Alerts about consumers
+
+Two alerts tell you that a group has unread records in a partition, and commits nothing there.
+`CursusConsumerStuck` fires after 15 minutes if the group has members, even ones that come and go. A
+consumer that joins a new group or an old backlog has 5 minutes for its first commit.
+`CursusConsumerGone` fires after about an hour, unless `CursusConsumerStuck` fires for the topic.
+
+Both end with the next commit. They outlast a restart of the broker, or missed scrapes, of less than
+10 minutes. Transaction markers and expired records do not count as unread. A quiet topic, an hourly
+job and an unused `default-group` raise no alert.
+
+While a group reduces a backlog in one partition, the other partitions of that topic may wait for
+their turn. So a frozen partition raises an alert only when the group has caught up in the others,
+or has stopped gaining on them.
+
+Both alerts use `record_lag`. That metric also counts lost offsets, and aborted records that another
+broker has written to the log. If a log ends with these, a group that has read everything can raise
+an alert until the next record.
+
+### Alerts about backups
+
+`CursusBackupFailed` and `CursusTopicRemoved` end with the next good run. `CursusBackupOverdue`
+fires after two days without a good backup. If there has never been one, the two days begin when
+Prometheus first sees this metric of the `instance`. A folder that does not exist counts as empty,
+and does not raise `CursusBackupFolderUnreadable`. A run cannot record its failure in a folder that
+is read-only or not mounted, so only `CursusBackupOverdue` reports that.
+
+If you make backups without `--series`, remove `backup_series_dir`, or set the variable
+`BACKUP_SERIES_DIR` of a container to an empty value.
+
+The broker reads the folder every 10 seconds in a separate thread, so a hung share delays neither
+its start, its clients nor a scrape.
+
+A shutdown does not wait for that thread either. But if a FUSE file system has accepted a request
+and never responds, Linux keeps the process until you end the file system's daemon. The broker has
+closed and unlocked its log directory by then.
+
+### The alert about the certificate
+
+`CursusCertificateExpires` fires two weeks before the certificate, or another one of its chain,
+expires. For a certificate that lives less than eight weeks, it fires in the last quarter of that
+time. The alert is about the certificate in use, so it ends only after a successful reload. With an
+expired certificate, the broker starts and logs a warning, but clients cannot verify it.
 """
 
 
@@ -347,8 +362,6 @@ def broker_page() -> str:
         "The names of counters end in `_total`.\n",
         "| Metric | Meaning |\n|---|---|",
         *(f"| `{name}` | {meaning} |" for name, meaning in METRICS.items()),
-        "",
-        *_list_alerts(),
         "",
         ALERT_DETAILS,
     ]

@@ -16,7 +16,7 @@ from cursus.client import PermissionDenied
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 from cursus.testing import Broker
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "running-a-broker.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
 PERMISSIONS = ("admin", "group", "topic.read", "topic.write", "transaction")
 Way = Callable[[Client, str], object] | str
 

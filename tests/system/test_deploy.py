@@ -42,6 +42,18 @@ def test_the_sample_of_the_manual_is_accepted(tmp_path: Path) -> None:
     load_with_own_tokens(page.split("```yaml")[1].partition("```")[0], tmp_path / "sample.yaml")
 
 
+@pytest.mark.parametrize(
+    ("heading", "severity"), [("Critical alerts", "critical"), ("Warnings", "warning")]
+)
+def test_the_manual_has_one_row_for_each_alert(heading: str, severity: str) -> None:
+    page = (ROOT / "docs" / "monitoring.md").read_text("utf-8")
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    (group,) = yaml.safe_load(read_shipped("alerts.yml"))["groups"]
+    alerts = [rule for rule in group["rules"] if "alert" in rule]
+    names = [rule["alert"] for rule in alerts if rule["labels"]["severity"] == severity]
+    assert re.findall(r"^\| `(\w+)` \| .+ \| .+ \|$", section, re.MULTILINE) == names
+
+
 def load_with_own_tokens(sample: str, file: Path) -> Config:
     """Check that a sample has no token that works, and has a user who can manage topics."""
     assert not re.search(r"^ +token:.", sample, re.MULTILINE)

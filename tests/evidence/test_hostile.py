@@ -62,8 +62,8 @@ UNSEEN = {
     "producer checkpoint": "the log is scanned anyway; nothing says what the file should hold",
     "manifest value": "a value of the manifest that is as good as the one before",
     "lock file": "lock files are empty and never read",
-    "cut at a frame": "a log cut between two frames is a shorter log",
-    "note": "a file that no broker reads",
+    "cut between records": "a log cut between two frames is a shorter log",
+    "unused file": "a file that no broker reads",
 }
 
 
@@ -290,14 +290,14 @@ class Original:
             return self._in_manifest(at)
         if name in self.frames:
             if cut:
-                return "cut at a frame" if at in self.frames[name] else "cut inside a frame"
+                return "cut between records" if at in self.frames[name] else "cut inside a frame"
             for begin, end, kind in self.spans[name]:
                 if begin <= at < end:
                     return self._in_payload(name, at, begin, end, kind)
             return "frame structure"
         if name == "__transaction_state.journal":
             return "journal"
-        return "note"
+        return "unused file"
 
     def _in_manifest(self, at: int) -> str:
         """Values of fields that are free within their rules."""
@@ -471,4 +471,4 @@ def test_any_bytes_in_a_file_are_explained(
 def test_the_reasons_are_documented() -> None:
     page = (FIXTURES.parent / "docs" / "recovery-contract.md").read_text("utf-8")
     for kind in UNSEEN:
-        assert f"`{kind}`" in page, f"docs/recovery-contract.md does not explain {kind}"
+        assert f"| {kind.capitalize()} |" in page, f"recovery-contract.md does not explain {kind}"

@@ -31,7 +31,7 @@ Limits, and why they are there:
 
 * Bytes that were durable never change.
 * Unwritten blocks are left out where a record or a snapshot stays valid with them.
-  Neither has a checksum before its fsync, so the engine serves the zeros (docs/durability.md).
+  Neither has a checksum before its fsync, so the engine serves the zeros (docs/failures.md).
   The other states with unwritten blocks keep all else that is pending.
 * Renames between directories are not modelled: the engine has none.
 * Modes and times of files are kept or lost with the bytes around them; those

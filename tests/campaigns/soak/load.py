@@ -55,7 +55,7 @@ class Load:
         #: When this is True, the applications that write finish their step and return.
         self.over = False
         #: Held while a topic is created or deleted. A crash at that time can leave a directory
-        #: that an operator must remove (docs/durability.md), so ``kill -9`` waits for this lock.
+        #: that an operator must remove (docs/failures.md), so ``kill -9`` waits for this lock.
         self.changing_topics = asyncio.Lock()
         self.bank = _PacedStaff(self)
         self._serial = itertools.count()

@@ -420,7 +420,7 @@ def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_re
         storage.compact_journal()
     segment, frames = list_frames(site.logs, "debits")
     os.truncate(segment, frames[2 * 3][0] + 10)
-    manual = (Path(__file__).resolve().parents[3] / "docs/salvage.md").read_text()
+    manual = (Path(__file__).resolve().parents[3] / "docs/salvage-reference.md").read_text()
     (program,) = re.findall(r"```py\n(.*?)```", manual, re.DOTALL)
     program = program.replace("localhost:9000", address)
 

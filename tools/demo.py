@@ -38,9 +38,15 @@ SAMPLES = {
     "legacy-august": "written by upstream Cursus in August 2026",
     "v010-clean": "written by upstream Cursus 0.1.0",
 }
-FURTHEST_BEHIND = """inspect-db query shop.db --sql "
-    select group_name, topic, sum(unread) as unread from consumer_lag
-    where committed_offset is not null group by 1, 2 order by unread desc limit 3\""""
+EPOCHS_OF_A_GROUP = """inspect-db query shop.db --sql "
+    select epoch, type, datetime(written_at) as at,
+           max(revision) as revisions, max(committed_offset) as reached
+    from lifecycle_epochs left join offset_revisions using (group_name, epoch)
+    where group_name = 'counter' group by epoch\""""
+TOPICS_OF_THE_INVENTORY = """inspect-db query captures/inventory.json --sql "
+    select topic, count(*) as segments,
+           topic in (select topic from orphan_directories) as orphan
+    from segments group by topic\""""
 SEND_AND_READ = """python - <<'END'
 from cursus.client.sync import Client, Consumer, Producer
 
@@ -169,17 +175,50 @@ class Shell:
         raise SystemExit("the broker did not start")
 
 
-def show_inspector(shell: Shell) -> None:
-    """Show the three uses of the inspector."""
+def show_epochs(shell: Shell) -> None:
+    """Answer a question about the past of a consumer group."""
     print_heading("Investigate with SQL")
-    explain("Load a sample into SQLite, and find the consumer groups that are furthest behind:")
-    shell.run("inspect-db build captures/small-healthy -o shop.db")
-    shell.run(FURTHEST_BEHIND)
-    print_heading("Browse the data")
     explain(
-        "`inspect-db serve shop.db` shows the inventory of files, and the topics, groups and "
-        "transactions, in your browser. To try it, run `make browse` after this demonstration."
+        "Why has the consumer group `counter` lost its offsets? A running broker shows only the "
+        "current ones, but the files have a history. Each registration or deletion of a group "
+        "begins a lifecycle epoch, and each commit is an offset revision:"
     )
+    shell.run("inspect-db build captures/small-healthy -o shop.db")
+    shell.run(EPOCHS_OF_A_GROUP)
+    explain(
+        "The group had reached offset 86 when a tombstone deleted it. A second later, it was "
+        "registered again and started over."
+    )
+
+
+def show_orphan(shell: Shell) -> None:
+    """Make an orphan, and find it in the verdict and in the inventory."""
+    print_heading("Find out why a broker does not start")
+    explain(
+        "An orphan is a topic directory that the broker's manifest does not list, such as a copy "
+        "made by hand:"
+    )
+    shell.run("cp -a captures/small-healthy captures/orphaned")
+    shell.run("cp -a captures/orphaned/orders captures/orphaned/orders.bak")
+    explain("Startup is fail-closed, so a broker now serves no client. Find out what to do:")
+    shell.run("inspect-db verdict captures/orphaned", expected_status=5)
+    print_heading("Browse the inventory")
+    explain(
+        "inventory.json lists a directory's topics, segments and committed offsets, without your "
+        "payloads. You can query this report too:"
+    )
+    shell.run(
+        "cursus-storage manifest inspect --log-dir captures/orphaned > captures/inventory.json"
+    )
+    shell.run(TOPICS_OF_THE_INVENTORY)
+    explain(
+        "`inspect-db serve captures/inventory.json` shows it in your browser. To see the pages of "
+        "a sample, run `make browse` after this demonstration."
+    )
+
+
+def show_case(shell: Shell) -> None:
+    """Make a regression case of a damaged log directory, and run it."""
     print_heading("Turn corrupt storage into a test")
     explain("One flipped bit stops a broker from starting. Make a small, redacted test case of it:")
     shell.run(
@@ -212,24 +251,18 @@ def show_broker(shell: Shell) -> None:
         broker.wait()
 
 
-def show_verdict(shell: Shell) -> None:
-    """Check the log directory of a broker that has crashed."""
-    print_heading("Diagnose and recover")
-    explain("This broker was killed while it was writing. Find out what is lost, and what to do:")
-    shell.run("inspect-db verdict captures/shop-killed", expected_status=3)
-
-
 def show() -> None:
     """Run the demonstration in a temporary directory."""
     print("Each sample in captures/ is a log directory, where a broker keeps all its data.")
     with tempfile.TemporaryDirectory(prefix="cursus-") as directory:
         captures = Path(directory, "captures")
         captures.mkdir()
-        build(["small-healthy", "damaged-length-bit-flip", "shop-killed"], captures)
+        build(["small-healthy", "damaged-length-bit-flip"], captures)
         shell = Shell(captures.parent)
-        show_inspector(shell)
+        show_epochs(shell)
+        show_orphan(shell)
+        show_case(shell)
         show_broker(shell)
-        show_verdict(shell)
     print_heading("What to try next")
     print(f"\n{NEXT_STEPS}")
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 UNPACK = "tools/demo.py --into captures"
+#: The first line of a block that damages a sample, so that the page can show the repair.
+STAGING = "# Only for the sample: this stages the accident.\n"
 
 
 def examples(page: Path) -> list[tuple[str, str | None]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import demo
 import pytest
-from support.manual_examples import UNPACK, examples
+from support.manual_examples import STAGING, UNPACK, examples
 
 import cursus
 
@@ -39,7 +39,7 @@ def test_the_demo_runs_the_readme_in_order_and_leaves_nothing_behind(tmp_path: P
     lines = iter(rest.splitlines())
     for block, _ in examples(README):
         if UNPACK not in block:
-            assert all(line in lines for line in block.splitlines()), block
+            assert all(line in lines for line in block.removeprefix(STAGING).splitlines()), block
 
     before_crash, _, after_crash = printed.partition("$ kill -9")
     assert re.findall(r"^\d+ EUR$", before_crash, re.MULTILINE) == ["42 EUR"]

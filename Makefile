@@ -23,6 +23,11 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
 
+# Most modules of the dependencies are never imported. So pip compiles none, and Python caches those
+# that a command uses.
+demo browse: export PIP_COMPILE = 0
+demo browse: export PYTHONDONTWRITEBYTECODE =
+
 # Everything that developers need.
 setup: $(VENV)/.ready
 

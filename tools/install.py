@@ -39,7 +39,7 @@ def show_progress(lines: Iterable[str]) -> str:
             show(f" {fetched[1]}")
             column += 1 + len(fetched[1])
         elif line.startswith("Installing collected packages"):
-            show("\n" * bool(column) + "  Unpacking and compiling, which takes longest.\n")
+            show("\n" * bool(column) + "  Unpacking the packages.\n")
             column = 0
         elif line.startswith("WARNING: Retrying"):  # without a network, pip waits for minutes
             show("\n" * bool(column) + line)

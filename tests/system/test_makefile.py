@@ -92,7 +92,7 @@ def test_the_progress_names_each_package_and_a_missing_network(capsys):
         "  Fetching apsw backports.zstd",
         "WARNING: Retrying (Retry(total=4)) after connection broken",
         "  Fetching click",
-        "  Unpacking and compiling, which takes longest.",
+        "  Unpacking the packages.",
     ]
 
 

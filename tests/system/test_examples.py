@@ -1,8 +1,8 @@
 """Every example in the documentation runs, and prints what the page shows.
 
 The ``sh`` and ``python`` blocks of a page run in order, in one shell. A ``text`` block after them
-shows their output. The shell starts in a checkout, as a reader does who pastes the blocks. Pages
-that do not unpack the captured directories themselves find them in ``captures``.
+shows their output. The shell starts in an empty directory, which gets only what the page tells the
+reader to have before its first example: a clone, or the samples.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 from demo import on_a_terminal
 from server.running import free_port
 from support import database_help as help_
-from support.manual_examples import UNPACK, examples
+from support.manual_examples import examples
 from support.warm_commands import warm_commands
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -33,6 +33,8 @@ SHOWN = "/srv/cursus"
 COLUMNS = 100
 ELLIPSIS = re.compile(r"^\[….*\]$")
 LINKED = ("tools", "fixtures", "docs")
+ASKS_FOR_SAMPLES = "installation.md#samples"
+ASKS_FOR_CLONE = re.compile(r"\b[Ii]n\s+the\s+clone\b")
 #: After a block, the shell prints a mark and the exit status, and waits for a broker that the block
 #: started.
 BEGIN = """
@@ -95,20 +97,21 @@ def shows(printed: str, shown: str) -> bool:
 
 
 def run_examples(page: Path) -> tuple[list[tuple[str, int]], set[str]]:
-    """Run the examples of a page in an imitated checkout.
+    """Run the examples of a page as its reader would.
 
     Return the output and exit status of each block, and any stray files. Examples may leave only
     what Git ignores, and regression cases, which belong in Git.
     """
     blocks = [block for block, _ in examples(page)]
+    introduction = re.split(r"```(?:sh|python)", page.read_text("utf-8"))[0]
     # A short path: a longer one would be wrapped in the output.
     with tempfile.TemporaryDirectory(prefix="d-") as folder:
         where = Path(folder).resolve()
-        for name in LINKED:
-            (where / name).symlink_to(ROOT / name)
-        if any(UNPACK in block for block in blocks):
+        if ASKS_FOR_CLONE.search(introduction):
+            for name in LINKED:
+                (where / name).symlink_to(ROOT / name)
             shutil.copy(ROOT / "pyproject.toml", where)  # its options change what pytest prints
-        else:
+        if ASKS_FOR_SAMPLES in introduction:
             shutil.copytree(captures(), where / "captures")
         found = outputs(blocks, where, warm_commands())
         left = {path.name for path in where.iterdir() if path.suffix != ".db"}

@@ -13,10 +13,13 @@ validation:
 theme:
   name: material
   font: false  # the site loads nothing from other hosts
-  features: [navigation.tabs, navigation.footer, search.highlight, content.code.copy]
+  # Without a column for the table of contents, an output of 100 columns fits.
+  features: [navigation.tabs, navigation.footer, toc.integrate, search.highlight, content.code.copy]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+extra_css: [docs/site.css]
 
 markdown_extensions:
   - pymdownx.highlight
@@ -45,7 +48,9 @@ nav:
       - Operate:
           - Runbook: docs/runbook.md
           - docs/backup.md
+          - docs/clean-bootstrap.md
           - docs/running-a-broker.md
+          - docs/monitoring.md
           - On a server: deploy/README.md
           - docs/groups-and-offsets.md
           - docs/upgrading.md
@@ -66,11 +71,15 @@ nav:
           - docs/queries.md
           - docs/findings.md
           - docs/verdict-json.md
+          - docs/inspector-reference.md
           - docs/browser-reference.md
           - case.json reference: docs/case-reference.md
       - Recovery:
           - docs/recovery-contract.md
+          - docs/failures.md
+          - docs/rare-repairs.md
           - docs/salvage-reference.md
+          - docs/backup-reference.md
       - Broker:
           - docs/configuration.md
           - docs/broker-reference.md

@@ -14,9 +14,18 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
-PUBLISHED = ("*.md", "LICENSE", "deploy/*", "docs/**/*.md", "docs/images/*", "docs/examples/*.py")
-#: The pages that a search should find first: what a word means, and what to do about it.
-BOOSTS = {"docs/glossary.md": 4, "docs/runbook.md": 2}
+PUBLISHED = (
+    "*.md",
+    "LICENSE",
+    "deploy/*",
+    "docs/**/*.md",
+    "docs/*.css",
+    "docs/images/*",
+    "docs/examples/*.py",
+)
+#: The weight in a search of each part of the navigation. Without it, the references and the
+#: specification come first, as they use each term most.
+BOOSTS = {"Tutorials": 1, "How-to guides": 2, "Explanation": 1, "Reference": 0.1, "Project": 0.02}
 _CODE = re.compile(r"(?<=<code>)[^<]+")
 
 
@@ -32,10 +41,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Rank the search. Otherwise the specification comes first, as it uses each term most."""
-    name = page.file.src_uri
-    boost = 0.2 if name.startswith("docs/spec/") else BOOSTS.get(name, 1)
-    page.meta["search"] = {"boost": boost}
+    """Let a search find the guides first."""
+    page.meta["search"] = {"boost": BOOSTS[page.ancestors[-1].title]}
     return markdown
 
 

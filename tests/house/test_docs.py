@@ -85,15 +85,37 @@ def test_every_code_that_the_source_names_is_in_the_catalogue() -> None:
     assert named <= set(FINDINGS)
 
 
+def list_anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", page.read_text("utf-8").lower(), re.M)
+    return {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.name)
 def test_links_between_pages_lead_somewhere(page: Path) -> None:
     for name, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", page.read_text("utf-8")):
         target = page.parent / name if name else page
         assert target.exists(), f"{page.name} links to {name}"
         if anchor:
-            headings = re.findall(r"^#+ (.*)", target.read_text("utf-8").lower(), re.M)
-            anchors = {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
-            assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
+            assert anchor in list_anchors(target), f"{page.name} links to {name}#{anchor}"
+
+
+def test_the_sections_that_released_alerts_and_messages_cite_stay() -> None:
+    cited = {
+        "backup.md": {"checking-the-log-directory-every-night", "deleting-old-backups"},
+        "running-a-broker.md": {"exempt-a-batch-job-or-an-abandoned-group"},
+        "runbook.md": {
+            "copy-a-deleted-file-before-the-stop",
+            "look-in-lostfound",
+            "restore-a-deleted-topic",
+        },
+        "client-reference.md": {"when-a-record-is-processed"},
+        "database.md": {"what-a-build-keeps"},
+        "salvage.md": {"keep-the-events-after-a-lost-one"},
+        "../deploy/README.md": {"copy-the-backups-elsewhere", "docker", "nightly-backups"},
+        "groups-and-offsets.md": {"add-partitions-to-a-topic"},
+    }
+    for name, anchors in cited.items():
+        assert anchors <= list_anchors(ROOT / "docs" / name), name
 
 
 def test_the_navigation_of_the_site_leads_to_every_page() -> None:

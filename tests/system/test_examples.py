@@ -62,9 +62,13 @@ def outputs(blocks: list[str], where: Path, commands: Path) -> list[tuple[str, i
 
     ``commands`` comes first in the ``PATH``.
     """
-    port = free_port()
     script = BEGIN + "".join(f"{block}end_of_block\n" for block in blocks)
-    script = script.replace("localhost:9000", f"127.0.0.1:{port}")
+    has_metrics = "--exporter-port 19100" in script
+    # A broker on a sample has these ports, so that pasted commands reach no real one.
+    ports = {shown: str(free_port()) for shown in ("19000", "19080", "19100")}
+    port, health_port, metrics_port = ports.values()
+    script = re.sub("localhost:1?9000", "127.0.0.1:19000", script)
+    script = re.sub("|".join(ports), lambda found: ports[found[0]], script)
     environment = {
         "PATH": f"{commands}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         "LC_ALL": "C.UTF-8",
@@ -72,9 +76,10 @@ def outputs(blocks: list[str], where: Path, commands: Path) -> list[tuple[str, i
         "COLUMNS": str(COLUMNS),
         "HOME": str(where),
         "TMPDIR": str(where),
-        "BROKER_PORT": str(port),
-        "HEALTH_CHECK_PORT": str(free_port()),
-        "ENABLE_EXPORTER": "false",
+        "BROKER_PORT": port,
+        "HEALTH_CHECK_PORT": health_port,
+        "EXPORTER_PORT": metrics_port,
+        "ENABLE_EXPORTER": str(has_metrics).lower(),
         "CURSUS_BROKER": f"127.0.0.1:{port}",
     }
     words = ["timeout", "300", "bash", "-o", "pipefail", "-c", script]

@@ -12,7 +12,7 @@ from support.browse_help import SERVE
 from support.served import NGINX, environment_of, free_port, links_in, running
 
 CASE = "damaged-length-bit-flip"
-MANUAL = Path(__file__).resolve().parents[2] / "docs" / "browsing.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs" / "browser-reference.md"
 
 
 def kind_of(url):

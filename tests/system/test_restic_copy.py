@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 
@@ -17,8 +18,8 @@ pytestmark = pytest.mark.skipif(
 )
 UNIT = ROOT / "deploy/cursus-copy.service"
 NIGHT = "cursus backup --log-dir logs --series series --config cursus.json"
-RUNBOOK = (ROOT / "docs/runbook.md").read_text()
-SECTION = RUNBOOK.partition("## The disk and its backups are lost")[2].partition("\n## ")[0]
+PAGE = (ROOT / "docs/rare-repairs.md").read_text()
+SECTION = PAGE.partition("## The disk and its backups are lost")[2].partition("\n## ")[0]
 LIST_COPIES, LIST_BACKUPS, RESTORE, START = re.findall(r"(?:\n    .*)+", SECTION)
 LOG_IN = "set -a; . /etc/cursus-copy.env"
 PATHS = {
@@ -32,7 +33,7 @@ PATHS = {
 def follow(server, *commands, allowed=(0,)):
     script = "\n".join(("set -e", *commands)).replace(" cursus-backup.timer", "")
     for path, name in PATHS.items():
-        script = script.replace(path, str(server.work / name))
+        script = script.replace(path, shlex.quote(str(server.work / name)))
     return server.run(script, allowed)
 
 

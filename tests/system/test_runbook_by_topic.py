@@ -1,4 +1,4 @@
-"""Follow "Bring urgent topics back first" of the runbook, and show each of its conditions.
+"""Follow "Bring urgent topics back first" of the rare repairs, and show each of its conditions.
 
 The shop writes each order and its payment in one transaction, and then a mail. All three have the
 number of the order as their value, so the ledger is a range of numbers.
@@ -18,7 +18,7 @@ from cursus import layout
 from cursus.client import NotFound, PermissionDenied
 from cursus.client.sync import Client, Consumer, Producer
 
-RUNBOOK = Path(__file__).resolve().parents[2] / "docs" / "runbook.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "rare-repairs.md"
 TOPICS = ("payments", "orders", "order-mails")
 ONLY_SHOP = {"auth_policy": "acl", "read_acl": ["shop"], "write_acl": ["shop"]}
 
@@ -60,9 +60,9 @@ def run_shop(client):
 @pytest.mark.slow
 def test_an_urgent_topic_is_in_use_while_the_others_are_restored(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
-    section = RUNBOOK.read_text().partition("# Bring urgent topics back first\n")[2]
+    section = PAGE.read_text().partition("# Bring urgent topics back first\n")[2]
     empty, salvage_first, restore_first, reset_first, salvage_rest, restore_rest, reset_rest = (
-        re.findall(r"^    (\S.*)", section.partition("\n#")[0], re.MULTILINE)
+        re.findall(r"^    (\S.*?)(?: &&)?$", section.partition("\n#")[0], re.MULTILINE)
     )
     broker = BrokerProcess(tmp_path / "log", enable_sasl=True, sasl_users="shop:key:*,ops:key:*")
 

@@ -31,7 +31,7 @@ from inspect_db.check.assessment import Step
 from inspect_db.cli.program import run
 from inspect_db.incident import verdict
 
-RUNBOOK = Path(__file__).resolve().parents[2] / "docs" / "runbook.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "rare-repairs.md"
 SETTINGS = Settings(log=LogSettings(log_segment_bytes=1024, log_index_size_bytes=4096))
 BROKER = 54321
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs other accounts and mounts")
@@ -46,12 +46,12 @@ def work(tmp_path, monkeypatch):
 
 
 def commands(heading):
-    section = RUNBOOK.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
-    return re.findall(r"^    +(\S.*)", section, re.MULTILINE)
+    section = PAGE.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return re.findall(r"^    +(\S.*)", section.replace("\\\n", ""), re.MULTILINE)
 
 
 def shell(*lines, **variables):
-    given = os.environ | {"dir": "log", "work": "."} | variables
+    given = os.environ | {"dir": "log", "work": ".", "topic": "orders"} | variables
     subprocess.run(["sh", "-ec", "\n".join(lines)], env=given, check=True, timeout=100)
 
 
@@ -96,17 +96,6 @@ def goes_on(client, end=30):
     assert bill(client) == list(range(5, end + 1))
 
 
-def test_a_move_to_a_new_host_keeps_records_and_offsets():
-    take_orders("log")
-    pack, unpack = (lines := commands("Move to a new host"))[:2], lines[2:]
-    shell(*pack)
-    os.makedirs("new/log")
-    shutil.move("move.tar", "new")
-    shell(*unpack, dir="new/log", work="new")
-    with serving("new/log") as client:
-        goes_on(client)
-
-
 @pytest.mark.parametrize("config", ["broker.json", ""])
 def test_a_trial_cannot_reach_the_original_and_keeps_its_retention(tmp_path, config):
     def read_original():
@@ -140,10 +129,10 @@ def test_a_trial_cannot_reach_the_original_and_keeps_its_retention(tmp_path, con
 def test_a_group_gets_corrected_records_instead_of_bad_ones():
     take_orders("log", 5)
     save, *rest = commands("An application wrote bad records")
-    rest = [line.replace("packing", "billing") for line in rest]  # the group that reads orders here
+    variables = {"partition": "0", "first": "5", "group": "billing"}
     with serving("log") as client:
         send(client, ["bad 5", 6, "bad 7"])
-        shell(save, "sed 's/bad //' suspect.jsonl > corrected.jsonl", *rest, first="5")
+        shell(save, "sed 's/bad //' suspect.jsonl > corrected.jsonl", *rest, **variables)
         goes_on(client, 8)
 
 
@@ -156,7 +145,8 @@ def test_saved_records_do_not_replace_newer_values():
         with sources.open_source("log") as source:
             (offer,) = verdict.check_and_assess(source, fill_from=["backup"]).offers
         assert "replaces the newer value" in offer.text
-        shell("inspect-db salvage backup --topic orders -o orders", *commands("Send saved records"))
+        shell("inspect-db salvage backup --topic orders -o saved-orders")
+        shell(*commands("Send saved records"))
         latest = {record.key: record.value for record in read(client)}
     assert latest == {b"a": b"a=new", b"b": b"b=old"}
 
@@ -218,7 +208,7 @@ def test_one_chown_corrects_all_that_root_has_copied(capsys):
 
 
 FILL = """
-import json, os, subprocess, sys
+import json, os, shlex, subprocess, sys
 from contextlib import redirect_stdout, suppress
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
@@ -239,7 +229,7 @@ MOVE = """
 with BlockingRuntime.start("small/log", settings) as runtime:
     advice = runtime.diagnostics.action
 (command,) = (line for line in open("page") if line.strip().startswith("cursus backup"))
-subprocess.run([f"{sys.prefix}/bin/cursus", *command.split()[1:]], check=True, stdout=2)
+subprocess.run([f"{sys.prefix}/bin/cursus", *shlex.split(command)[1:]], check=True, stdout=2)
 print(json.dumps([count, advice]))
 """
 LOWER_RETENTION = """

@@ -16,8 +16,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not shutil.which("/sbin/debugfs"), reason="run make test-deps"),
 ]
-RUNBOOK = (Path(__file__).resolve().parents[3] / "docs/runbook.md").read_text()
-SECTION = RUNBOOK.partition("## Look in lost+found")[2].partition("\n## ")[0]
+PAGE = (Path(__file__).resolve().parents[3] / "docs/rare-repairs.md").read_text()
+SECTION = PAGE.partition("## Put back files from lost+found")[2].partition("\n## ")[0]
 BLOCKS = re.findall(r"(?:\n    .*)+", SECTION)
 FETCH, COPY, LIST_DIRECTORIES, MOVE, COMPARE, SALVAGE = BLOCKS[:6]
 LIST, PUT_BACK, EXPORT, SHOW_ENDS, FIND_ENDS, INSTALL = BLOCKS[6:]

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from functools import partial
 from pathlib import Path
@@ -88,7 +89,8 @@ def test_the_runbook_brings_back_the_lost_records_and_no_others(site, topics):
     if "prices" in topics:
         follow(site, INSTALL, (1,))
         report = site.run("inspect-db recover copy -o new --config cursus.json --json", (3,))
-        report = report.replace(f"--log-dir {site.work}/copy", f"--log-dir {site.logs}")
+        copy, logs = (shlex.quote(str(path)) for path in (site.work / "copy", site.logs))
+        report = report.replace(f"--log-dir {copy}", f"--log-dir {logs}")
         site.take({"way_out": json.loads(report)["steps"]})
     else:
         follow(site, INSTALL)

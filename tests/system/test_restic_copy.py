@@ -33,6 +33,7 @@ PATHS = {
 def follow(server, *commands, allowed=(0,)):
     script = "\n".join(("set -e", *commands)).replace(" cursus-backup.timer", "")
     for path, name in PATHS.items():
+        script = script.replace(f"'{path}", f"'{server.work / name}")  # already in quotes
         script = script.replace(path, shlex.quote(str(server.work / name)))
     return server.run(script, allowed)
 

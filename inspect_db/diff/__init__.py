@@ -8,7 +8,7 @@ copies are equal. If they are not, ``records`` and ``state`` say what the differ
 Whatever cannot be compared, such as an unreadable file, adds a sentence to ``pair.notes``. A
 comparison with such a note is never reported as equal.
 
-docs/fleet.md describes the rules for users.
+docs/inspector-reference.md describes the rules for users.
 """
 
 from __future__ import annotations

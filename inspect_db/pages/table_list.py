@@ -21,8 +21,7 @@ SUBJECTS: Final = {
     "004_start.sql": "Findings, the start of a broker, and events",
     "007_later.sql": "Storage of later releases",
 }
-#: The tables and views to begin with. ``docs/database.md`` recommends the first ones over similar
-#: views, and ``consumer_lag`` has the figures of the query ``unread``.
+#: The tables and views to begin with. ``consumer_lag`` has the figures of the query ``unread``.
 MAIN_TABLES: Final = (
     *("committed_records", "staged_records", "group_lives", "consumer_lag", "offset_history"),
     *("offset_losses", "orphan_directories", "orphan_contents", "findings"),

@@ -15,7 +15,9 @@ such paths, and never the private directory into which the archive is unpacked.
 Opening ``logs.tar.gz/node2`` takes two steps. :func:`_resolve_path` unpacks the archive, and
 returns a :class:`Candidate` whose ``location`` has the temporary ``path`` to read and the user's
 ``name`` to show. :func:`_recognise_source` then looks at what is there, and descends into further
-directories and archives until it finds evidence. docs/database.md describes the rules for users.
+directories and archives until it finds evidence.
+
+docs/inspector-reference.md describes the rules for users.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ HOME = "/-/cursus/db"
 PARTIAL = ["topic", "consumer-offsets", "incremental-archive", "manifest-report", "orphan-report"]
 PARTIAL += ["consumer-report", "event-topic"]
 STORED = {"orphan", "older-release", "later-release", "topic", "orphan-report", "records-none"}
-RECENT = {"0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"}
+BEFORE_0_4 = {"8a1d6e4", "244212b", "0.2.0", "0.3.0"}
 OLD_ADVICE = r"orphan archive|bootstrap-plan|before the clean bootstrap|-delete\b|empty the log dir"
 ODD = [b"", b"\0", b"\0\0\0\0\x07\x0aplain\xac\x02", b"\xff\xfe", b"<script>", b"\xc3", b"{", b" "]
 ODD += ["é\u202e\n".encode(), b"http://a/", b'{"a":1e999}', b"[" * 3000, b"\x1f\x8b" * 200]
@@ -122,7 +122,7 @@ def test_partial_evidence(kind, tmp_path, size):
 @pytest.mark.parametrize(("release", "kind"), [it for it in KINDS if it[1] in STORED])
 def test_databases_of_earlier_releases(release, kind):
     # The way out that recent releases have stored is still current, so the overview shows it.
-    current = {HOME: "orphan archive"} if kind == "orphan" and release in RECENT else {}
+    current = {HOME: "orphan archive"} if kind == "orphan" and release not in BEFORE_0_4 else {}
     assert advice_of(crawl(unpack_release(release) / f"{kind}.db")) == current
 
 

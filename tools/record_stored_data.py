@@ -3,9 +3,11 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup, a series of backups, a recovery and a database of each kind
-(``record_databases.py``) go to ``tests/released/VERSION``, and the larger databases of a new schema
-to ``tests/released/databases``. Then replace the three DRAFT texts in ``case.json``.
+expectations, an export, a backup, a series of backups, a recovery, the files that accidents leave
+and a database of each kind (``record_databases.py``) go to ``tests/released/VERSION``, and the
+larger databases of a new schema to ``tests/released/databases``.
+
+Then replace the three DRAFT texts in ``case.json``.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
 from cursus.formats import timestamps
 from cursus.formats.record import Record
+from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
 from inspect_db import fixtures, load
 from inspect_db.db import digest
@@ -35,6 +38,7 @@ from inspect_db.sql import catalogue, session
 
 ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = Settings(LogSettings(log_index_size_bytes=1024))
+SEGMENT = "parcels/partition_1_segment_00000000000000000000.log"
 #: Named after their fixtures; ``-none`` means ``--records none``.
 DATABASES = (
     "damaged-older-offsets",
@@ -86,6 +90,49 @@ def write_series(folder: Path) -> None:
     subprocess.run([*command, "--new-series"], check=True)
 
 
+def write_accidents(folder: Path) -> None:
+    """Write a kept record, a rescued segment, and a series that has met two accidents."""
+
+    def run_cursus(*words: str) -> int:
+        return subprocess.call([Path(sys.executable).with_name("cursus"), *words], cwd=folder)
+
+    def change_record(log_dir: Path) -> None:
+        segment = log_dir / SEGMENT
+        segment.write_bytes(segment.read_bytes().replace(b"other", b"Other"))
+
+    (folder / "backups").mkdir(parents=True)
+    for name in ("kept", "rescued", "logs"):
+        write(str(folder / name))
+
+    change_record(folder / "kept")
+    # The sources of all other stored databases have no checksums and no times.
+    with chdir(folder):  # the recovery steps name the working directory
+        load.build("kept", "changed.db", load.BuildOptions(time.time_ns()))
+    hide_path(str(folder / "changed.db"), str(folder.parent))
+    assert run_cursus("keep-record", "kept", "parcels", "1", "0") == 0
+
+    with suppress(StoreError), BlockingRuntime.start(str(folder / "rescued"), SETTINGS) as runtime:
+        runtime.storage.publish("parcels", 1, [Record(payload=b"last")])
+        (folder / "rescued" / SEGMENT).unlink()
+
+    night = ("backup", "--log-dir", "logs", "--series", "backups")
+    assert run_cursus(*night) == 0
+    change_record(next(folder.glob("backups/*Z")))
+    assert run_cursus(*night) == 1
+    with BlockingRuntime.start(str(folder / "logs"), SETTINGS) as runtime:
+        runtime.storage.delete_topic("carts")
+    assert run_cursus(*night) == 0
+
+
+def hide_path(database: str, scratch: str) -> None:
+    """Replace the temporary directory in the texts of a database."""
+    with closing(sqlite3.connect(database)) as writing:
+        for column in ("text", "command"):
+            replaced = f"update way_out set {column} = replace({column}, ?, '/srv/cursus')"
+            writing.execute(replaced, (scratch,))
+        writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
+
+
 def store_database(name: str, kept: Path) -> None:
     """Store the database of a fixture, with its digest and its answers to the named queries."""
     fixture = fixtures.load(ROOT / "fixtures" / name.removesuffix("-none"))
@@ -93,11 +140,7 @@ def store_database(name: str, kept: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch, chdir(scratch):
         path = f"{scratch}/broker.db"
         load.build(str(fixtures.materialise(fixture, Path(scratch))), path, options)
-        with closing(sqlite3.connect(path)) as writing:
-            for column in ("text", "command"):
-                replaced = f"update way_out set {column} = replace({column}, ?, '/srv/cursus')"
-                writing.execute(replaced, (scratch,))
-            writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
+        hide_path(path, scratch)
         with read_connection(path) as connection:
             queries = {}
             for query in catalogue.named_queries().values():
@@ -128,10 +171,11 @@ def main(version: str) -> None:
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
         back_up(f"{scratch}/logs", f"{scratch}/backup")
         write_series(Path(scratch, "series"))
-        for pattern in ("recovery/new-report.*", "series/backups/*.yaml"):
+        write_accidents(Path(scratch, "accidents"))
+        for pattern in ("recovery/new-report.*", "*/backups/*.yaml"):
             for path in Path(scratch).glob(pattern):
                 path.write_text(path.read_text().replace(scratch, "/srv/cursus"))
-        for name in ("exports", "backup", "series", "recovery"):
+        for name in ("exports", "backup", "series", "accidents", "recovery"):
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
     subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"

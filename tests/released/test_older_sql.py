@@ -56,7 +56,13 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
                 assert found == expected["rows"], query
 
 
-@pytest.mark.parametrize("schema", SCHEMAS[1:])
+@pytest.mark.parametrize(
+    "schema",
+    [
+        pytest.param(it, marks=pytest.mark.slow if 7 < it < SCHEMAS[-1] else ())
+        for it in SCHEMAS[1:]
+    ],
+)
 @pytest.mark.parametrize("name", [OLDER, DAMAGED])
 def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
     assert len(recorded_json(schema, name)["queries"]) > 30

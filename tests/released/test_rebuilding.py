@@ -33,7 +33,10 @@ def test_only_additions_and_lost_commits_keep_it(release, tmp_path):
         return inspect_db.build(logs, path)
 
     assert rebuild().notes == ()
-    assert "has your table appends." in rebuild("create table appends (a)").notes[0]
+    # A user's table may have a name that a later schema has taken.
+    with closing(apsw.Connection(str(original), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
+        table = "appends" if connection.pragma("user_version") < 12 else "mine"
+    assert f"has your table {table}." in rebuild(f"create table {table} (a)").notes[0]
     shutil.rmtree(logs / "__consumer_offsets")
     with inspect_db.open(original) as old, inspect_db.open(rebuild().kept) as history:
         commits, payloads = "select * from offset_history", "select count(payload) from records"

@@ -170,6 +170,52 @@ def test_a_series_continues_with_its_accepted_gap(release, tmp_path):
     assert run_series(request, print, now=last.time + 120) == "suspect"
 
 
+def unpack_accidents(release, folder):
+    unpack_tar(HERE / release / "accidents.tar.xz", folder)
+    return folder / "accidents"
+
+
+@releases_with("accidents.tar.xz")
+@pytest.mark.slow
+def test_a_series_continues_after_a_damaged_backup_and_a_deleted_topic(release, tmp_path):
+    folder = unpack_accidents(release, tmp_path) / "backups"
+    members = list_members(folder)
+    assert [member.grade for member in members] == ["damaged", "good", "good"]
+    now = members[-1].time + 60
+    assert read_status(folder, now).removed_topics == 1
+    request = Request(str(folder.with_name("logs")), str(folder), keep=3)
+    assert run_series(request, print, now=now) == "good"
+    assert read_status(folder, now).removed_topics == 0
+
+
+@releases_with("accidents.tar.xz")
+@pytest.mark.slow
+def test_checksum_files_keep_their_states_and_times(release, tmp_path):
+    folder = unpack_accidents(release, tmp_path)
+    inspect_db.build(folder / "kept", tmp_path / "new.db")
+    sql = """select checksum_state, appended_at from records where topic = 'parcels'
+        order by partition, record_offset"""
+    with inspect_db.open(folder / "changed.db") as old, inspect_db.open(tmp_path / "new.db") as new:
+        *intact, changed = old.sql(sql).rows
+        assert [state for state, time in intact if time] == ["intact"] * 3
+        assert changed == ("changed", None)
+        assert new.sql(sql).rows[:3] == intact
+    with BlockingRuntime.start(str(folder / "kept")) as runtime:
+        assert parcels(runtime.storage) == [PARCELS[0], [(0, b"", b"Other")]]
+
+
+@releases_with("accidents.tar.xz")
+@pytest.mark.slow
+def test_a_rescued_segment_is_put_back(release, tmp_path):
+    logs = unpack_accidents(release, tmp_path) / "rescued"
+    inspect_db.build(logs, tmp_path / "a.db")
+    with inspect_db.open(tmp_path / "a.db") as database:
+        ((command,),) = database.sql("select command from way_out where command like 'mv %'").rows
+    subprocess.run(["sh", "-c", command], check=True)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        assert parcels(runtime.storage)[1] == [*PARCELS[1], (1, b"", b"last")]
+
+
 @releases_with("recovery.tar.xz")
 def test_a_recovery_has_its_report_and_goes_into_service(release, tmp_path):
     unpack_tar(HERE / release / "recovery.tar.xz", tmp_path)

@@ -76,7 +76,7 @@ test-full: next-datasette lint
 	@$(PYTEST) --full-size $(TESTS)
 
 # Lets a real fsync fail on loop devices. Then boots Debian in qemu, follows deploy/README.md under
-# systemd, and checks 200 power cuts each on ext4 and XFS; about 30 minutes of one core. It needs root
+# systemd, and checks 200 power cuts each on ext4 and XFS. It needs root
 # on Debian 12 (x86-64), but no KVM. The parts are fsync, systemd, ext4 and xfs: PARTS="fsync xfs" runs
 # only these, and STATES=1000 takes more power cuts.
 test-server: setup test-kubernetes
@@ -86,7 +86,7 @@ test-server: setup test-kubernetes
 	@cd tests && exec "$(abspath $(BIN))/python" -m campaigns.server \
 		$(if $(STATES),--states $(STATES)) $(PARTS)
 
-# Builds deploy/Dockerfile, and runs it as deploy/README.md says, with users and TLS; minutes. It needs
+# Builds deploy/Dockerfile, and runs it as deploy/README.md says, with users and TLS. It needs
 # root on Debian 12, but no daemon and no registry of images, and keeps a cache in build/image.
 # ENGINE=docker uses Docker and the real base image instead. DOCKERFILE=PATH builds another file.
 test-image: | $(BIN)/pip
@@ -175,40 +175,40 @@ $(VENV)/site/.ready: constraints.txt | $(VENV)/site/bin/pip
 	@$(VENV)/site/bin/python tools/install.py MkDocs mkdocs mkdocs-material
 	@touch $@
 
-# A sample of every long campaign below; about 15 minutes. It prints its seed, and SEED=7 sets it.
+# A sample of every long campaign below. It prints its seed, and SEED=7 sets it.
 # PARTS="incidents fuzz/bytes" runs only these. Every campaign runs all its parts, and ends with the
-# command that repeats each failure. The durations are for two cores.
+# command that repeats each failure. docs/testing.md has the durations.
 campaigns: setup
 	@$(CAMPAIGN) --sample $(if $(SEED),--seed $(SEED)) $(PARTS)
 
-# 1,000 flipped bits and 200 zeroed or stale sectors in the logs of a real broker; minutes.
+# 1,000 flipped bits and 200 zeroed or stale sectors in the logs of a real broker.
 flips: setup
 	@$(CAMPAIGN) flips
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
-# contradict each other; three hours. CONTRADICTIONS=N starts another number of them.
+# contradict each other. CONTRADICTIONS=N starts another number of them.
 fuzz: setup
 	@$(CAMPAIGN) fuzz --options="$(if $(CONTRADICTIONS),--contradictions $(CONTRADICTIONS))"
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
 # for 500 with two backups. Then 300 of which half restart before the verdict, 300 seeds with pairs
 # of accidents, and what a bank sees after two incidents: 300 times, and 300 times with files of
-# other histories; two to three hours.
+# other histories.
 incidents: setup
 	@$(CAMPAIGN) incidents
 
-# Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
+# Ratios inside one run on this machine. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup
 	@$(BIN)/python -m bench $(BENCH)
 
 # A hundred thousand disk states that a crash could leave, each started and held
-# to the invariants of tests/campaigns/crash/harness.py; an hour. With FAULTS=8 the disk fails
-# instead, at every operation of the named workloads and of eight random ones; up to an hour.
+# to the invariants of tests/campaigns/crash/harness.py. With FAULTS=8 the disk fails
+# instead, at every operation of the named workloads and of eight random ones.
 crash: setup
 	@$(CAMPAIGN) $(if $(FAULTS),crash/faults --options="--faults $(FAULTS)",crash/states)
 
-# A broker and its clients on virtual time, with power cuts and failing disks: 10,000 seeds; two to
-# three hours. MINUTES=60 runs for an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats
+# A broker and its clients on virtual time, with power cuts and failing disks: 10,000 seeds.
+# MINUTES=60 runs for an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats
 # one seed. ENGINE=1 runs only the storage engine, BANK=1 transactions and event streams, and
 # BACKUPS=1 backups beside them.
 simulate: setup
@@ -216,24 +216,24 @@ simulate: setup
 		--options="$(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM)))"
 
-# 20,000 generated programs that use the client, against the simulated broker; 40 minutes.
+# 20,000 generated programs that use the client, against the simulated broker.
 # PROGRAMS=250 SEED=7 repeats one part.
 programs: setup
 	@$(CAMPAIGN) programs \
 		--options="$(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(SEED),--seed $(SEED))"
 
 # Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
-# over TLS; half an hour. With MINUTES=60 every command looks at a broker at work for so long
+# over TLS. With MINUTES=60 every command looks at a broker at work for so long
 # instead, and says how often it was certain.
 soak: setup
 	@$(CAMPAIGN) $(if $(MINUTES),beside-a-broker --options="--minutes $(MINUTES)",soak)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
-# and go, and a handler that takes a minute; minutes.
+# and go, and a handler that takes a minute.
 survive: setup
 	@$(CAMPAIGN) survive
 
-# A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest; minutes.
+# A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest.
 dependencies:
 	@$(CHECK_PYTHON)
 	@$(PYTHON) tools/try_dependencies.py lowest

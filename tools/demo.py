@@ -198,18 +198,16 @@ def show_orphan(shell: Shell) -> None:
         "An orphan is a topic directory that the broker's manifest does not list, such as a copy "
         "made by hand:"
     )
-    shell.run("cp -a captures/small-healthy captures/orphaned")
-    shell.run("cp -a captures/orphaned/orders captures/orphaned/orders.bak")
+    shell.run("cp -a captures/small-healthy captures/stray")
+    shell.run("cp -a captures/stray/orders captures/stray/orders.bak")
     explain("Startup is fail-closed, so a broker now serves no client. Find out what to do:")
-    shell.run("inspect-db verdict captures/orphaned", expected_status=5)
+    shell.run("inspect-db verdict captures/stray", expected_status=5)
     print_heading("Browse the inventory")
     explain(
         "inventory.json lists a directory's topics, segments and committed offsets, without your "
         "payloads. You can query this report too:"
     )
-    shell.run(
-        "cursus-storage manifest inspect --log-dir captures/orphaned > captures/inventory.json"
-    )
+    shell.run("cursus-storage manifest inspect --log-dir captures/stray > captures/inventory.json")
     shell.run(TOPICS_OF_THE_INVENTORY)
     explain(
         "`inspect-db serve captures/inventory.json` shows it in your browser. To see the pages of "

@@ -248,7 +248,7 @@ retention removes the gap. Retention never does so in an event topic, or in one 
 compacted. If you accept the loss, silence the alert for that topic.
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
-[zeros that look like damage](durability.md#after-a-power-cut) in a file of aggregate snapshots.
+[zeros that look like damage](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots.
 Neither does a loss that leaves the same
 files as a crash or as retention: records above the last high-watermark checkpoint, or the oldest
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`

@@ -195,8 +195,8 @@ def show_orphan(shell: Shell) -> None:
     """Make an orphan, and find it in the verdict and in the inventory."""
     print_heading("Find out why a broker does not start")
     explain(
-        "An orphan is a topic directory that the broker's manifest does not list, such as a copy "
-        "made by hand:"
+        "An orphan is a topic directory that is missing from the broker's list of topics, such as "
+        "a copy made by hand:"
     )
     shell.run("cp -a captures/small-healthy captures/stray")
     shell.run("cp -a captures/stray/orders captures/stray/orders.bak")

@@ -83,7 +83,7 @@ def _has_checksum(incident, entry, offset):
 
 
 def _undetectable(incident, entry, offset):
-    """Did the zeros end inside the record? No tool detects that (docs/recovery-contract.md)."""
+    """Did the zeros end inside the record? This is "Record value" of docs/recovery-contract.md."""
     if _has_checksum(incident, entry, offset):
         return False
     topic = entry[0].encode()

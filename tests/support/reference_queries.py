@@ -32,6 +32,14 @@ def _live(directory: Directory) -> Iterable[tuple[tuple[str, int], list[Segment]
     return directory.logs().items()
 
 
+def _text_or_blob(name: bytes) -> str | bytes:
+    """A name as docs/schema.md says that it is stored. Damage can put any byte into it."""
+    try:
+        return name if b"\0" in name else name.decode()
+    except UnicodeDecodeError:
+        return name
+
+
 def _lifecycle_entries(directory: Directory) -> list[Entry]:
     return [entry for entry in directory.entries if entry.kind != "offset_snapshot"]
 
@@ -363,7 +371,7 @@ def transaction_outcomes(directory: Directory) -> Rows:
                 outcome = "aborted"
             else:
                 outcome = "committing" if state == "committing" else "undecided"
-            found[record.transaction.decode(), record.epoch, *key, outcome].add(record.offset)
+            found[_text_or_blob(record.transaction), record.epoch, *key, outcome].add(record.offset)
     return [
         [*key[:4], len(offsets), number(min(offsets)), number(max(offsets)), key[4]]
         for key, offsets in found.items()
@@ -382,13 +390,13 @@ def producer_gaps(directory: Directory) -> Rows:
                 held[record.sequence] = min(record.offset, held.get(record.sequence, 2**64))
         checkpoint = _checkpoint(directory.read(f"{topic}/partition_{partition}.producers"))
         for (producer, epoch), held in sequences.items():
-            head = [topic, partition, producer.decode(), epoch]
+            head = [topic, partition, _text_or_blob(producer), epoch]
             for one, other in pairwise(sorted(held)):
                 if other > one + 1:
                     gap = [number(one + 1), number(other - 1), held[one], held[other]]
                     rows.append(head + gap)
             last = max(held)
-            known = checkpoint.get(producer.decode(), (0, 0))
+            known = checkpoint.get(producer.decode("latin-1"), (0, 0))
             if known[0] == epoch and known[1] > last:
                 rows.append([*head, number(last + 1), number(known[1]), held[last], None])
     return rows

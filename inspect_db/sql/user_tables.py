@@ -102,13 +102,18 @@ def _describe_table(
     """The columns of a table or view, with ``None`` for each of ours."""
     if schema == "main" and table in schema_objects():
         return dict.fromkeys(schema_objects()[table].columns)
-    for owner, _, kind, *_ in connection.execute(
-        "select * from pragma_table_list(?)", (table,)
-    ).fetchall():
-        if schema in {"main", str(owner).lower()}:
-            is_added = kind == "table" and table not in schema_objects() and table[0] != "_"
-            is_users = (is_added and owner != "main") or is_foreign(connection, str(owner))
-            source = f'"{owner!s}".{quote_name(table)}'
+    for owner in connection.db_names():
+        if schema not in {"main", owner.lower()}:
+            continue
+        # Unlike this, ``pragma_table_list`` compiles every view of every database.
+        for (is_stored,) in connection.execute(
+            f"select rootpage > 0 from {quote_name(owner)}.sqlite_schema "
+            "where type in ('table', 'view') and name = ? collate nocase",
+            (table,),
+        ).fetchall():
+            is_added = is_stored and table not in schema_objects() and table[0] != "_"
+            is_users = (is_added and owner != "main") or is_foreign(connection, owner)
+            source = f'"{owner}".{quote_name(table)}'
             return {
                 name: UserColumn(
                     source, quote_name(name), bool(re.search("(?i)char|clob|text", declared))

@@ -145,3 +145,13 @@ def test_the_shell_lists_and_describes_a_users_tables(tmp_path):
     lines = CliRunner().invoke(cli, words, ".tables\n.schema d.deploys").stdout.splitlines()
     names = [line.split()[0] for line in lines[-6:]]
     assert names == ["d.deploys", "d.newest", "id", "version", "at", "key"]
+
+
+def test_a_statement_compiles_no_view_that_it_does_not_name(tmp_path):
+    sql = "with last as (select max(id) as id from D.Deploys) select id from last"
+    views = set()
+    with open_with(write(tmp_path / "d.db", DEPLOYS)) as database:
+        database._connection.authorizer = lambda *call: views.update(call[1:]) or 0
+        assert database.sql(sql).rows == [(9,)]
+    assert "deploys" in views
+    assert not views & {"newest", "offset_losses"}

@@ -206,6 +206,7 @@ def test_the_file_goes_with_its_segment(tmp_path):
     assert not (tmp_path / CRC).exists()
 
 
+@pytest.mark.slow
 def test_compaction_ignores_a_changed_key_and_keeps_only_the_needed_slots(tmp_path):
     write(tmp_path, [Record(key=b"unchecked")], OFF, COMPACTS)
     keys = [b"key-a", b"key-b", *[b"hot"] * 50]
@@ -323,6 +324,7 @@ def test_slots_that_cannot_be_removed_prevent_a_truncation_but_no_start(tmp_path
     assert check(tmp_path)[1] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_offset", [1, 1 << 40])
 def test_a_changed_offset_does_not_move_a_record_out_of_a_read(tmp_path, new_offset):
     write(tmp_path, [Record(key=key) for key in (b"a", b"b", b"b", b"b")], ON, COMPACTS)

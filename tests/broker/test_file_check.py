@@ -285,6 +285,7 @@ def test_the_brokers_own_work_raises_nothing(logs, caplog, monkeypatch, oddity):
     assert_starts_clean(logs)
 
 
+@pytest.mark.slow
 def test_a_program_may_change_its_working_directory(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     with store("logs", ManualMachine()) as engine:

@@ -181,6 +181,7 @@ def test_a_start_on_a_fixture_warns_only_of_a_loss(
     assert BEFORE_A_START.findall(caplog.text) == []
 
 
+@pytest.mark.slow
 def test_the_index_of_a_segment_that_was_never_begun_is_no_loss_after_compaction(tmp_path):
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         runtime.storage.create_topic("orders", {"partitions": 1, "cleanup_policy": "compact"})

@@ -68,6 +68,7 @@ def test_only_one_guard_is_cleared_however_often_it_runs(tmp_path, compacted, gu
     assert list_changed(logs) == [3, 7]
 
 
+@pytest.mark.slow
 def test_a_refusal_changes_nothing(logs):
     before = read_files(logs)
     for arguments, expected, reason in [

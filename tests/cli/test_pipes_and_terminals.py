@@ -239,6 +239,7 @@ def test_a_plan_that_nobody_reads_is_no_fault_of_the_log_directory(tmp_path, fla
     assert list(tmp_path.rglob("*")) == [logs]
 
 
+@pytest.mark.slow
 def test_a_member_ends_when_its_reader_has_gone(client, cursus):
     cursus("group", "register", "g", "t")
     cursus("produce", "t", stdin=b"1\n")

@@ -46,6 +46,7 @@ def test_nothing_is_written() -> None:
         database.sql("delete from files")
 
 
+@pytest.mark.slow
 def test_paths_of_any_bytes_and_kinds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     plain, odd = tmp_path / "a.db", tmp_path / os.fsdecode(b"a?\xff\n.db")
     inspect_db.build(help_.log_dir(NAME), plain, records="none")

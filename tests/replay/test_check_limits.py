@@ -103,6 +103,7 @@ def test_unread_rotated_logs_are_named(logs, monkeypatch, caplog, limit, view_co
     assert note in caplog.text
 
 
+@pytest.mark.slow
 def test_lost_aggregates_are_found_in_a_huge_key_file_and_after_zeros_in_the_index(logs):
     keys, index = (
         logs / layout.aggregate_path("orders", 0, kind)

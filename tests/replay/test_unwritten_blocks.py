@@ -178,6 +178,7 @@ def test_the_first_append_of_a_log_needs_no_checkpoint(logs):
     assert path.read_bytes() == b""
 
 
+@pytest.mark.slow
 def test_builds_and_parallel_scans_follow_the_mark_although_the_bytes_stay(logs, monkeypatch):
     with run_teller(logs) as teller:  # so that an update does not become a full build
         teller.publish("credits", ["x" * 50_000])

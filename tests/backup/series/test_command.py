@@ -94,6 +94,7 @@ def test_a_run_repeats_the_warnings_about_the_configuration(tmp_path):
     assert re.search("warning: .*colour", CliRunner().invoke(backup, map(str, words)).stderr)
 
 
+@pytest.mark.slow
 def test_a_backup_with_the_name_of_an_archive_gets_a_warning(shop, tmp_path):
     for name, warns in (("b.tar.gz", True), ("b.old", False)):
         result = CliRunner().invoke(backup, [f"--log-dir={shop.log_dir}", f"-o{tmp_path / name}"])
@@ -127,6 +128,7 @@ def test_contradictory_options_are_refused(options, message):
     assert message in result.output
 
 
+@pytest.mark.slow
 def test_the_sandbox_of_the_released_unit_is_not_reported_beside_a_broker(shop, monkeypatch):
     def list_offers():
         with monkeypatch.context() as patch:

@@ -404,6 +404,7 @@ def test_after_a_power_cut_in_a_new_series_no_run_deletes_an_old_backup(nights, 
     assert results == ({("good",)} if repeats else {("suspect", "2"), ("good", "9")})
 
 
+@pytest.mark.slow
 def test_the_last_good_backup_survives_random_nights(tmp_path, monkeypatch, size):
     for seed in range(size(4, 500)):
         spend_random_nights(StagedNights(tmp_path / str(seed), monkeypatch), random.Random(seed))

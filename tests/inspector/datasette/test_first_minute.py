@@ -66,6 +66,7 @@ def shop(tmp_path_factory):
     return served(logs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", ["/", "/cursus/"])
 def test_the_root_of_the_server_leads_to_the_overview(base, monkeypatch):
     monkeypatch.setattr(server, "TIME_LIMIT_MS", AMPLE_TIME_MS)
@@ -76,12 +77,14 @@ def test_the_root_of_the_server_leads_to_the_overview(base, monkeypatch):
     assert list(own.run(client.get(f"{base}.json")).json()) == ["broker"]
 
 
+@pytest.mark.slow
 def test_the_root_of_another_datasette_links_to_each_overview_that_the_user_may_see():
     paths = dict.fromkeys("abc", help_.database_of(CASE))
     page = Site(paths, metadata={"databases": {"c": {"allow": False}}}).page("/")
     assert re.findall(r'href="([^"]*)">Overview of', page) == ["/-/cursus/a", "/-/cursus/b"]
 
 
+@pytest.mark.slow
 def test_the_list_of_tables_has_each_once_and_begins_with_committed_records(shop):
     page = shop.page("/a")
     listed = re.findall(r'<li><span><a href="/a/(\w+)">.*?</span> <span>(.*?)</span>', page)
@@ -97,6 +100,7 @@ def test_the_list_of_tables_has_each_once_and_begins_with_committed_records(shop
     assert epochs == [["billing", "orders", 1], ["billing", "orders", 3], ["mail", "news", 1]]
 
 
+@pytest.mark.slow
 def test_only_the_page_of_a_table_hides_deprecated_columns(shop):
     page = shop.page("/a/offset_revisions")
     assert headings(page)[:3] == ["group_name", "topic", "partition"]
@@ -188,6 +192,7 @@ def test_the_pages_agree_that_a_copy_may_be_deleted(shop):
         assert "Do not delete" not in page
 
 
+@pytest.mark.slow
 def test_a_harmless_torn_tail_is_not_called_damage():
     for name, topic, badge in (
         ("zero-tail-of-three-bytes", "orders", '"badge warn">torn tail'),

@@ -161,6 +161,7 @@ def test_a_kept_directory_is_salvaged_for_the_file_even_if_the_journal_has_no_co
     }
 
 
+@pytest.mark.slow
 def test_a_running_broker_is_stopped_before_the_search_for_a_backup(logs, history):
     lose_segment(logs, history)
     assert verdict_document(logs)["way_out"][-1]["text"] == "Start the applications."

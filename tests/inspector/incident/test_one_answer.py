@@ -176,6 +176,7 @@ def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, ca
     assert b'"pay-0"' in (tmp_path / "new-salvage/undecided/payments-0.jsonl").read_bytes()
 
 
+@pytest.mark.slow
 def test_the_verdict_announces_the_doubt_of_a_recovery_with_a_damaged_journal(logs, capsys):
     with BlockingRuntime.start(str(logs)) as runtime:
         start = (logs / layout.JOURNAL).stat().st_size

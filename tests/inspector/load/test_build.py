@@ -420,6 +420,7 @@ def run_named_query(query: str, fixture: str, **parameters: str) -> list[dict[st
         connection.close()
 
 
+@pytest.mark.slow
 def test_counts_of_offsets_and_journal_frames_match_the_ground_truth() -> None:
     name = "shop-healthy"
     truth = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))

@@ -65,6 +65,7 @@ def store(tmp_path):
         yield store
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("statement", "named"),
@@ -89,6 +90,7 @@ def test_any_addition_keeps_the_file_as_it_is(store, statement, named):
     assert (kept.read_bytes(), kept.stat().st_mode & 0o777) == (before, 0o440)
 
 
+@pytest.mark.slow
 def test_the_printed_option_reads_the_kept_table(store, capsys):
     sql(store.database, NOTES)
     assert run(["build", str(store.directory), "-o", str(store.database)]) == 0
@@ -97,6 +99,7 @@ def test_the_printed_option_reads_the_kept_table(store, capsys):
     assert "refund ride 7" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_nothing_is_kept_without_a_loss_or_with_force(store):
     sql(store.database, "analyze")
     sql(store.database, "pragma journal_mode = wal")
@@ -146,6 +149,7 @@ def test_watch_keeps_one_history_and_says_when_it_replaces_it(store):
     assert store.list_files() == ["a.db", "a.db.history"]
 
 
+@pytest.mark.slow
 def test_a_loss_in_stages_leaves_the_most_complete_history(store):
     store.compact_offsets()
     store.build()
@@ -156,6 +160,7 @@ def test_a_loss_in_stages_leaves_the_most_complete_history(store):
     assert read_commits(store.history) == set(range(1, 13))
 
 
+@pytest.mark.slow
 def test_equal_revisions_after_a_clean_bootstrap_are_other_commits(store, monkeypatch):
     shutil.rmtree(store.close())
     monkeypatch.setattr("support.topic_epochs.BEGIN", store.now)
@@ -163,6 +168,7 @@ def test_equal_revisions_after_a_clean_bootstrap_are_other_commits(store, monkey
     assert "has 12 commits and 1 lifecycle record" in store.build().notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"payload_bytes": 99}, {"records": "none"}])
 def test_a_history_has_no_bytes_that_the_new_build_omits(store, options):
     store.create("people")
@@ -199,6 +205,7 @@ def other_program(path):
         yield execute
 
 
+@pytest.mark.slow
 def test_a_table_that_is_only_in_the_write_ahead_log_survives(store):
     with other_program(store.database) as execute:
         execute("pragma journal_mode = wal", NOTES)
@@ -207,6 +214,7 @@ def test_a_table_that_is_only_in_the_write_ahead_log_survives(store):
     assert sql(kept, "select * from notes") == NOTE
 
 
+@pytest.mark.slow
 def test_a_transaction_that_commits_after_the_build_survives(store, monkeypatch):
     monkeypatch.setattr(database_files, "LOCK_WAIT_MS", 1)
     with other_program(store.database) as execute:
@@ -217,6 +225,7 @@ def test_a_transaction_that_commits_after_the_build_survives(store, monkeypatch)
     assert sql(result.kept, "select * from notes") == NOTE
 
 
+@pytest.mark.slow
 def test_a_program_that_would_write_into_the_void_gets_a_warning(store):
     with other_program(store.database) as execute:
         execute("pragma journal_mode = wal", "select 1 from build")
@@ -224,12 +233,14 @@ def test_a_program_that_would_write_into_the_void_gets_a_warning(store):
     assert "has the old database open" in note
 
 
+@pytest.mark.slow
 def test_the_transaction_of_a_crashed_program_is_rolled_back(store):
     with other_program(store.database) as execute:
         execute(NOTES, "pragma cache_size = 1", "begin", "update notes set note = zeroblob(999999)")
     assert sql(store.build().kept, "select * from notes") == NOTE
 
 
+@pytest.mark.slow
 def test_without_hard_links_it_is_copied_or_stays(store, monkeypatch):
     def fail(path, _):
         os.stat(path)
@@ -245,6 +256,7 @@ def test_without_hard_links_it_is_copied_or_stays(store, monkeypatch):
     assert sql(store.build().kept, "select * from notes") == NOTE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.db.history", "a.db"])
 def test_an_interrupted_build_can_be_repeated(store, monkeypatch, name):
     def interrupt(path, target, rename=os.rename):

@@ -167,6 +167,7 @@ def test_an_update_does_not_write_old_transactions_again(busy: bool, tmp_path: P
     assert rows(store.database, "select records from producer_runs") == counts
 
 
+@pytest.mark.slow
 def test_an_update_after_retention_keeps_nothing_of_old_transactions(tmp_path: Path) -> None:
     store = Store(tmp_path)
     for epoch in range(3):

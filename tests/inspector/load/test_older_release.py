@@ -110,6 +110,7 @@ def test_a_lost_manifest_is_damage_if_the_release_wrote_one(tmp_path):
     assert "also damaged" in page(logs).splitlines()[0]
 
 
+@pytest.mark.slow
 def test_a_redacted_case_of_the_first_release_is_still_intact(tmp_path):
     logs = older_storage.unpack_log_dir("v010-up-to-jul04", tmp_path)
     words = ["fixture", "new", logs, "old", "--into", tmp_path, "--redact"]

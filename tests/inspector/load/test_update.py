@@ -378,6 +378,7 @@ def test_other_options_are_a_full_build(
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
     bench = GrowingDirectory(tmp_path, TINY)
     bench.log_dir = bench.log_dir.rename(tmp_path / "elsewhere")
@@ -387,6 +388,7 @@ def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_another_version_is_a_full_build(tmp_path: Path) -> None:
     bench = GrowingDirectory(tmp_path, TINY)
     with closing(sqlite3.connect(bench.database)) as connection:
@@ -395,6 +397,7 @@ def test_another_version_is_a_full_build(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
     """What its scans did not look for would be missing."""
     bench = GrowingDirectory(tmp_path, TINY)
@@ -405,6 +408,7 @@ def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
     bench = GrowingDirectory(tmp_path, TINY)
     bench.database.write_bytes(b"")

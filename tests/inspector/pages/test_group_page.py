@@ -77,6 +77,7 @@ def shop(tmp_path_factory):
     return Site({"a": path})
 
 
+@pytest.mark.slow
 def test_the_page_of_a_healthy_group_is_quiet(shop):
     page = shop.page("/-/cursus/a/group/healthy")
     text = text_of(page)
@@ -131,6 +132,7 @@ def test_queries_and_the_search_mention_the_suspicion(tmp_path):
     assert page.count("possibly skipped") == 12
 
 
+@pytest.mark.slow
 def test_a_group_that_may_have_skipped_records_needs_attention(restarts):
     troubled = restarts.json("/-/cursus/a/groups.json?only=troubled")["items"]
     skipping = {it["group_name"] for it in troubled if it["skipped"]}

@@ -214,6 +214,7 @@ def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(
         assert (rows, LOST in notes, ORPHAN in notes) == expected, notes
 
 
+@pytest.mark.slow
 def test_committed_records_name_the_orphans_that_they_include(store_with_gap, large):
     sql = "select count(*) from committed_records"
     with inspect_db.open(store_with_gap) as database, inspect_db.open(large[0]) as without:
@@ -308,6 +309,7 @@ def test_payloads_of_the_journal_are_never_silently_left_out(shop, tmp_path):
     assert "in the journal, 3 payloads could not be searched" in notes
 
 
+@pytest.mark.slow
 def test_a_database_that_lacks_the_records_of_the_journal_says_so(shop, tmp_path):
     inspect_db.build(shop / "log", tmp_path / "a.db", records="none", jobs=1)
     assert "not counted" in ask("python", tmp_path / "a.db", None, "transaction_outcomes")[1]

@@ -170,6 +170,7 @@ def test_there_are_captures() -> None:
     assert len(CAPTURES) >= 9
 
 
+@pytest.mark.slow
 def test_older_storage_gives_no_inventory(run: Run, tmp_path: Path) -> None:
     folder = ROOT / "fixtures" / "legacy-august"
     expected = json.loads((folder / "expected.json").read_text("utf-8"))["reference_inspector"]

@@ -150,6 +150,7 @@ HABITS = [
 ]
 
 
+@pytest.mark.slow
 def test_each_hint_leads_to_a_command_that_works(orders, broker, cursus):
     values = {"TOPIC": "orders", "GROUP": "loyalty", "HOST:PORT": f"127.0.0.1:{broker.port}"}
     for typed, hint, followed in HABITS:

@@ -59,6 +59,7 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
         judge(50, shrink=False, only=["publish", "cancel_all_tasks"])
 
 
+@pytest.mark.slow
 def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
     close = Consumer.close
 

@@ -135,6 +135,7 @@ for record in consumer:
     assert read_offset_and_member_count(ten) == (4, 0)
 
 
+@pytest.mark.slow
 def test_threads_that_share_a_consumer_get_each_record_once(ten):
     with sync.Producer(ten) as producer:
         for number in range(10, 20_000):

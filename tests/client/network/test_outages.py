@@ -65,6 +65,7 @@ def test_a_late_request_says_whether_it_was_accepted(outcome: str, kind: type[Ex
     assert isinstance(error_from_reply(reply, "b:9000"), kind)
 
 
+@pytest.mark.slow
 def test_a_poll_that_outlasts_the_request_timeout_is_no_outage(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -299,6 +299,7 @@ def test_tasks_share_a_sync_producer(client, putting, flushing):
         asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_tasks_whose_coroutine_is_called_put_have_their_own_losses(served, client):
     async def main():
         async def put(earlier):
@@ -336,6 +337,7 @@ def test_a_thread_hears_of_the_loss_of_its_ended_task(client):
         assert lost_by(producer.flush) == (1, 1)
 
 
+@pytest.mark.slow
 def test_one_of_several_helpers_raises_a_loss_but_does_not_take_it_from_its_task(served, client):
     async def main():
         async with Client(served.address) as own, Producer(own) as producer:
@@ -360,6 +362,7 @@ def test_the_end_of_a_loop_says_when_to_flush(served, client):
         asyncio.run(own.close())
 
 
+@pytest.mark.slow
 def test_an_error_of_a_delivery_is_not_raised_again(served, client):
     async def main():
         async with Client(served.address) as own, Producer(own) as producer:
@@ -410,6 +413,7 @@ def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_u
         assert sum(loss.creation_order > first for loss in kept) < 100
 
 
+@pytest.mark.slow
 def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeypatch):
     monkeypatch.setattr(delivery_failures, "_BETWEEN_WARNINGS", 0.5)
     caplog.set_level(logging.WARNING, "cursus.client")
@@ -560,6 +564,7 @@ def test_a_close_waits_for_a_lock_of_another_task(served, client):
     assert read_values(client) == ["from flush"]
 
 
+@pytest.mark.slow
 def test_the_error_of_an_override_names_the_lost_records(served, client):
     async def main():
         async with Client(served.address) as own:
@@ -608,6 +613,7 @@ def test_a_worker_of_a_pool_warns_unless_its_jobs_flush(served, client, tmp_path
     assert read_values(client) == list("abcde")
 
 
+@pytest.mark.slow
 def test_commit_joins_again_and_commits_what_the_member_still_owns(tmp_path):
     async def main():
         async with Client(broker.address) as own, Producer(own) as producer:

@@ -223,6 +223,7 @@ def test_a_long_name_is_shortened_in_its_middle() -> None:
 # -- hostile names -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_hostile_names_cannot_disturb_the_terminal(storage: Path) -> None:
     names = [
         b"\x1b[2J\x1b]0;gone\x07",
@@ -352,6 +353,7 @@ def test_a_closed_pipe_is_quiet(tmp_path: Path) -> None:
     assert result.returncode == 141
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_one_line(tmp_path: Path) -> None:
     fifo = tmp_path / "config.yaml"
     os.mkfifo(fifo)  # the command waits for its configuration until it is interrupted
@@ -374,6 +376,7 @@ def test_ctrl_c_is_one_line(tmp_path: Path) -> None:
 # -- listings ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_listings_have_the_same_rows_in_every_form(storage: Path) -> None:
     for command in ("findings", "inventory"):
         rows = json.loads(inspect(command, "--json", storage).stdout)

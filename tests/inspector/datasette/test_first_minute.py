@@ -203,6 +203,7 @@ def test_a_harmless_torn_tail_is_not_called_damage():
             assert set(re.findall('"badge warn">torn tail|"badge bad">damaged', page)) == {badge}
 
 
+@pytest.mark.slow
 def test_the_overview_names_every_kind_that_prevents_startup(tmp_path):
     own = served(with_many_blockers(tmp_path / "logs"))
     sql = "select distinct meaning from findings join finding_codes using (code) "

@@ -172,6 +172,7 @@ def connected(left: asyncio.Event) -> Any:
     return receive
 
 
+@pytest.mark.slow
 def test_an_endless_query_keeps_no_page_waiting_and_ends_with_its_client(own: Site) -> None:
     async def send(_: object) -> None:
         raise AssertionError("there is no answer")

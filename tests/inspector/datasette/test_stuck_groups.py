@@ -262,6 +262,7 @@ def test_an_outage_does_not_become_the_usual_pause(tmp_path):
     assert list_stuck(store.build(), "duration", "stands_out") == [("billing", "30 seconds", True)]
 
 
+@pytest.mark.slow
 def test_a_group_that_is_only_late_stays_off_the_overview(tmp_path):
     store = Store(tmp_path, orders=(1, "audit", "billing"))
     store.run(4, "audit", "billing", seconds=60)
@@ -271,6 +272,7 @@ def test_a_group_that_is_only_late_stays_off_the_overview(tmp_path):
     assert "Silent for longer than usual" in pages.page(f"{HOME}/group/billing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("commits", "witnesses"), [(6, ["audit"]), (8, ["audit"]), (7, [])])
 def test_a_group_that_catches_up_is_marked_only_on_its_own_page(commits, witnesses, tmp_path):
     """It reads one partition after the other. The eighth commit ends the first."""
@@ -287,6 +289,7 @@ def test_a_group_that_catches_up_is_marked_only_on_its_own_page(commits, witness
     assert "may only be waiting for its turn" in pages.page(f"{HOME}/group/search")
 
 
+@pytest.mark.slow
 def test_a_busy_partition_does_not_hide_a_frozen_one(tmp_path):
     store = Store(tmp_path, orders=(2, "audit", "billing"))
     store.run(3, "audit", "billing")

@@ -470,6 +470,7 @@ def test_the_empty_log_of_an_undeclared_partition_is_removed(logs, history):
 # -- where the answers are shown -----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
     (logs / SECOND).unlink()
     inspect_db.build(logs, tmp_path / "a.db")

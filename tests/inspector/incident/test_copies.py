@@ -250,6 +250,7 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
         assert "Retention may have removed them" in offer.text
 
 
+@pytest.mark.slow
 def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, backup):
     week = {"log_retention_hours": 168}
     remove(logs, FIRST, SECOND)
@@ -316,6 +317,7 @@ def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(lo
     assert save(empty)[1] == [*RIDES, "other"]
 
 
+@pytest.mark.slow
 def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):
     with BlockingRuntime.start(str(backup)) as runtime:
         runtime.storage.publish("rides", 0, [Record(payload=b"other")])

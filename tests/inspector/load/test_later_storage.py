@@ -291,6 +291,7 @@ def lifecycle(generation, members):
     return later.consumer(4, "group_lifecycle_snapshot", "g", revision=generation, lifecycle=life)
 
 
+@pytest.mark.slow
 def test_versions_2_to_7_are_rows_but_only_commits_move_offsets(logs):
     partition = {"topic": "parcels", "partition": 0}
     reserved = [OWNER | {"member_id": "m", "offsets": [partition | {"offset": 9}]}]

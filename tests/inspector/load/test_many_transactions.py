@@ -143,6 +143,7 @@ def test_sequences_are_counted_across_segments(reduced_from, tmp_path, monkeypat
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [False, True])
 def test_an_update_does_not_write_old_transactions_again(busy: bool, tmp_path: Path) -> None:
     """Also after a small segment has changed during the build, and is scanned again."""

@@ -145,6 +145,7 @@ def test_an_update_decodes_only_the_new_snapshots(
     assert digest_of(path) == digest_of(build_database(log_dir, "fresh")[0])
 
 
+@pytest.mark.slow
 def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -> None:
     records = commit_histories.steady_commits(30)
     forged = {**records[-1], "partition": (records[-1]["partition"] + 1) % 4, "offset": 0}

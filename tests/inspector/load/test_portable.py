@@ -123,6 +123,7 @@ def test_the_database_is_not_in_wal_and_stands_alone(database: Path) -> None:
     assert beside == [database.name]
 
 
+@pytest.mark.slow
 def test_leftovers_of_an_older_database_go(tmp_path: Path) -> None:
     target = tmp_path / "broker.db"
     for suffix in ("-wal", "-shm", "-journal"):
@@ -241,6 +242,7 @@ def hostile(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
+@pytest.mark.slow
 def test_binary_keys_producers_and_paths_survive(hostile: Path) -> None:
     where = "where topic = 'ledger' and partition = 0"
     rows = database_help.rows(hostile, f"select key from records {where} order by record_offset")

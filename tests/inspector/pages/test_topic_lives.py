@@ -311,6 +311,7 @@ def test_a_truncation_before_a_possible_deletion_is_not_called_one(world):
     ]
 
 
+@pytest.mark.slow
 def test_a_group_on_a_pattern_ends_with_a_topic_and_misses_added_partitions(world):
     for topic in ("bills", "orders"):
         world.create(topic, 2)
@@ -398,6 +399,7 @@ def test_each_ended_life_of_a_group_can_have_lost_records(deleted, world):
     assert "orders / 0 0 to 4 5 old offset possibly" in page  # each epoch commits 5
 
 
+@pytest.mark.slow
 def test_a_lone_group_dates_each_truncation_that_the_manifest_counts(world):
     truncated_twice(world)
     with built(world.close()) as database:
@@ -409,6 +411,7 @@ def test_a_lone_group_dates_each_truncation_that_the_manifest_counts(world):
     assert created["not_after"] < first["at"]
 
 
+@pytest.mark.slow
 def test_the_page_of_a_group_gives_the_cause_that_the_page_of_its_topic_gives(world):
     world.create("orders", 2)
     with_readers(world, "billing")
@@ -423,6 +426,7 @@ def test_the_page_of_a_group_gives_the_cause_that_the_page_of_its_topic_gives(wo
     assert "probably with the topic, which was" in site.page("/-/cursus/a/group/billing")
 
 
+@pytest.mark.slow
 def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monkeypatch):
     monkeypatch.setattr(missed_records, "_SHORT_HISTORY", 5)
     world.create("orders")

@@ -165,6 +165,7 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
     assert read_served_rides(words[words.index("-o") + 1]) == RIDES
 
 
+@pytest.mark.slow
 def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict, for_ever):
     remove(directory, FIRST, SECOND)
     found = verdict(directory, "--fill-from", backup, *for_ever)

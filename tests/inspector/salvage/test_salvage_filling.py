@@ -211,6 +211,7 @@ def test_the_end_of_a_log_is_filled(ledger, logs, accident):
     assert (values, report.losses) == (ledger.values, ())
 
 
+@pytest.mark.slow
 def test_a_copy_that_goes_further_adds_nothing_but_is_named(ledger, tmp_path):
     older = shutil.copytree(ledger.root / "backup", tmp_path / "logs")
     report, values = save(older, ledger.root / "logs")
@@ -348,6 +349,7 @@ def test_later_commits_prove_all_positions(ledger, logs, capsys):
     assert capsys.readouterr().err.splitlines()[-1].startswith("SAVED COMPLETELY")
 
 
+@pytest.mark.slow
 def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
     path, offsets = find_commits(logs, "map")
     destroy(path, offsets[-1])

@@ -114,6 +114,7 @@ def test_a_clean_verdict_counts_what_it_has_compared(logs, monday, capsys):
     assert "Not compared: 5 application records" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 9, 60, BACKED_UP - 2])
 def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
     position = flip(logs, number)
@@ -129,6 +130,7 @@ def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
     assert read_values(saved / "replaced/orders-0.jsonl") == [order(number).replace(b"a", b"c", 1)]
 
 
+@pytest.mark.slow
 def test_only_a_strict_verdict_fails(logs, monday, capsys):
     position = flip(logs, 60)
     words = ["verdict", str(logs), "--fill-from", str(monday)]
@@ -275,6 +277,7 @@ def test_the_journal_protects_a_good_record_from_a_damaged_backup(paid, tmp_path
     assert difference.reason == "the transaction journal confirms the directory's record"
 
 
+@pytest.mark.slow
 def test_keys_written_to_another_history_are_not_lost(logs, monday, tmp_path):
     """Compaction has removed the first records in which the two histories differ."""
     publish(logs, "prices", [Record(key=it, payload=b"old") for it in (b"one", b"two", b"three")])
@@ -329,6 +332,7 @@ def remove_second_segment(logs):
         path.unlink()
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_deleted_compacted_segment_come_back(logs, monday):
     remove_second_segment(logs)
     document = verdict_document(logs, monday)

@@ -144,6 +144,7 @@ def test_a_search_says_what_it_does_not_read():
     assert any("snapshots" in it for it in run_named_query(database(), "payload_search").notes)
 
 
+@pytest.mark.slow
 def test_a_named_query_notes_a_loss_in_a_table_that_it_reads():
     with inspect_db.open(help_.database_of("damaged-missing-segment")) as opened:
         notes = opened.query("largest_records").notes

@@ -337,6 +337,7 @@ def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied,
         assert "journal" not in response.text + str(response.headers)
 
 
+@pytest.mark.slow
 def test_the_list_of_aborted_transactions_counts_those_of_an_id_that_went_on(tmp_path):
     with (
         RunningBroker(tmp_path / "log") as broker,

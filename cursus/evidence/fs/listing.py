@@ -2,8 +2,7 @@
 
 Files can appear, move or disappear between the listing of a directory and the reading of its
 entries. Every directory is therefore listed again after its entries were read, until two lists
-agree. The log directory itself is checked last, so that the manifest, the journal and the topic
-names match everything that was read.
+agree.
 
 If a broker may be running, the files are opened immediately and remain open (*held*), so that
 retention and compaction cannot remove their data. Each log is read only up to its size in the
@@ -16,6 +15,14 @@ also read::
     checkpoints, indexes     before the logs of the same directory
     journal again            after every log, to check that no transaction was decided meanwhile
 
+A busy broker decides several transactions during a walk through all files, so a second walk would
+fail that check too. Instead, the listing *catches up*. It takes only the sizes of the journal and
+the active segments again, which fits between two writes to the journal. It reads a topic again only
+if that has a new segment. Checkpoints may then be behind their logs, as they are after a crash.
+
+If the listing cannot catch up in time, it may show a fault that does not exist. ``confirm`` deals
+with that.
+
 Source: docs/spec/README.md, decision 38.
 """
 
@@ -25,7 +32,9 @@ import errno
 import os
 import stat
 import time
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 from typing import Final
 
 from cursus import layout
@@ -45,29 +54,34 @@ from cursus.system import raise_descriptor_limit
 
 #: Maximum depth of the listing. A broker creates nothing below depth 3.
 MAX_DEPTH: Final = 16
-#: Maximum time, in seconds, to keep repeating the listing while the directory is changing.
-RETRY_SECONDS: Final = 1.0
+#: Maximum time, in seconds, to catch up with a directory that keeps changing.
+RETRY_SECONDS: Final = 2.0
 #: Maximum number of times that one directory is listed again because it changes.
 _MAX_RELISTINGS: Final = 20
+#: Maximum number of tries in a row to measure all sizes between two writes to the journal.
+_MAX_MEASUREMENTS: Final = 200
 #: File descriptors that are reserved for other purposes, and the maximum number of files that are
 #: held open.
 _RESERVED_DESCRIPTORS: Final = 256
 _MAX_HELD_FILES: Final = 1 << 18
+#: These come and go several times a second, and nothing depends on them.
+_CHECKPOINT_TEMPS: Final = {FileKind.HWM_TEMP, FileKind.PRODUCERS_TEMP}
 
 
 @dataclass(slots=True)
 class Listing:
     """The result of a walk. :meth:`release` closes the descriptors that it holds.
 
-    ``children`` contains the entries of each directory that could be listed. It ``is_consistent``
-    if all entries show the directory at the same moment.
+    ``children`` contains the entries of each directory that could be listed. ``outdated`` has the
+    names in the log directory at or below which something has changed during the walk. If it is
+    empty, all entries show the directory at the same moment.
     """
 
     entries: dict[str, Entry] = field(default_factory=dict)
     children: dict[str, list[Entry]] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
     held_fds: dict[str, int] = field(default_factory=dict)
-    is_consistent: bool = True
+    outdated: set[str] = field(default_factory=set)
 
     def add(self, other: Listing) -> None:
         """Add the results of a subdirectory."""
@@ -75,7 +89,22 @@ class Listing:
         self.children.update(other.children)
         self.findings += other.findings
         self.held_fds.update(other.held_fds)
-        self.is_consistent &= other.is_consistent
+        self.outdated |= other.outdated
+
+    def remove_outdated(self) -> int:
+        """Remove all that is at or below the outdated names. Return how many files were held."""
+        outdated, self.outdated = self.outdated, set()
+
+        def is_current(path: str) -> bool:
+            return path.partition("/")[0] not in outdated
+
+        self.entries = {path: it for path, it in self.entries.items() if is_current(path)}
+        self.children = {path: it for path, it in self.children.items() if is_current(path)}
+        self.findings = [it for it in self.findings if is_current(it.path)]
+        released = list(filterfalse(is_current, self.held_fds))
+        for path in released:
+            os.close(self.held_fds.pop(path))
+        return len(released)
 
     def release(self) -> None:
         """Close the held files. You can call this twice."""
@@ -91,17 +120,18 @@ def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listi
     directory is listed as the directory of this topic. Raises ``OSError`` if ``log_dir`` itself
     cannot be listed.
     """
+    walk = _Walk(hold)
+    if topic is not None:
+        return walk.list_single_topic(log_dir, topic)
+    listing = walk.list_log_directory(log_dir)
     deadline = time.monotonic() + RETRY_SECONDS
-    while True:
-        walk = _Walk(hold)
-        listing = (
-            walk.list_log_directory(log_dir)
-            if topic is None
-            else walk.list_single_topic(log_dir, topic)
-        )
-        if listing.is_consistent or time.monotonic() > deadline:
-            return listing
-        listing.release()
+    while listing.outdated:
+        if time.monotonic() > deadline:
+            # A listing that has not caught up can lack a segment. A walk at least keeps the order.
+            listing.release()
+            return _Walk(hold).list_log_directory(log_dir)
+        walk.catch_up(log_dir, listing)
+    return listing
 
 
 def _make_entry(path: str, name: ParsedName | Entry, status: os.stat_result) -> Entry:
@@ -135,12 +165,25 @@ class _Walk:
         self.top: tuple[str, ...] = ()
 
     def list_log_directory(self, log_dir: int) -> Listing:
-        """List a whole log directory. The result is not consistent if it changed meanwhile."""
-        names = names_at(log_dir)
-        listing = self._read_entries(log_dir, (), names)
-        if set(names_at(log_dir)) != set(names) or not _are_root_files_unchanged(log_dir, listing):
-            listing.is_consistent = False
+        """List a whole log directory."""
+        listing = self._read_entries(log_dir, (), names_at(log_dir))
+        listing.outdated |= _find_changes_in_root(log_dir, listing)
+        if _has_changed(log_dir, listing.entries.get(layout.JOURNAL)):
+            listing.outdated.add(layout.JOURNAL)
         return listing
+
+    def catch_up(self, log_dir: int, listing: Listing) -> None:
+        """Bring ``listing`` to the present moment. It stays ``outdated`` if that has failed."""
+        names = list(listing.outdated)
+        self.free_slots += listing.remove_outdated()
+        listing.add(self._read_entries(log_dir, (), names))
+        listing.outdated |= _update_sizes(log_dir, listing)
+        # What is absent now was also absent at the moment of the sizes.
+        listing.outdated |= _find_changes_in_root(log_dir, listing)
+        listing.outdated.update(_find_topics_with_new_logs(log_dir, listing))
+        listing.children = {path: [] for path in listing.children}
+        for path, entry in listing.entries.items():
+            listing.children.setdefault(path.rpartition("/")[0], []).append(entry)
 
     def list_single_topic(self, fd: int, name: str) -> Listing:
         """List the directory of one topic, as if it were alone in a log directory."""
@@ -160,7 +203,7 @@ class _Walk:
             )
         except FileNotFoundError:
             changed = report_concurrent_change(path, "removed")
-            return Listing(findings=[changed], is_consistent=False)
+            return Listing(findings=[changed], outdated={parts[0]})
         except OSError as error:
             return Listing(findings=[_report_unlistable(parts, error)])
         try:
@@ -168,12 +211,16 @@ class _Walk:
             for _ in range(_MAX_RELISTINGS):
                 listing = self._read_entries(fd, parts, names)
                 before, names = names, names_at(fd)
-                if set(before) == set(names):
+                differing = set(before).symmetric_difference(names)
+                kinds = {layout.classify((*parts, it), directory=False).kind for it in differing}
+                if kinds <= _CHECKPOINT_TEMPS:
                     return listing
+                self.free_slots += len(listing.held_fds)
                 listing.release()
             listing = self._read_entries(fd, parts, names)
-            listing.is_consistent = False
+            listing.outdated.add(parts[0])
         except OSError as error:
+            self.free_slots += len(listing.held_fds)
             listing.release()
             return Listing(findings=[_report_unlistable(parts, error)])
         finally:
@@ -254,20 +301,99 @@ def _reading_order(entry: Entry) -> int:
     return 2 if entry.kind is FileKind.SEGMENT_LOG else 1
 
 
-def _are_root_files_unchanged(log_dir: int, listing: Listing) -> bool:
-    """Are the manifest and the journal unchanged since the walk read them?"""
-    for path in (layout.MANIFEST, layout.JOURNAL):
-        entry = listing.entries.get(path)
+def _stat_again(log_dir: int, entry: Entry) -> os.stat_result | None:
+    """Return the present status of a listed file, or ``None`` if it was removed or replaced."""
+    try:
+        status = status_of(entry.path, dir_fd=log_dir)
+    except OSError:
+        return None
+    return status if (status.st_dev, status.st_ino) == (entry.dev, entry.ino) else None
+
+
+def _has_changed(log_dir: int, entry: Entry | None) -> bool:
+    """Was a listed file replaced, or has it another size?"""
+    if entry is None:
+        return False
+    status = _stat_again(log_dir, entry)
+    return status is None or status.st_size != entry.size
+
+
+def _find_changes_in_root(log_dir: int, listing: Listing) -> set[str]:
+    """Return the names that are new or gone, and the manifest if it was replaced."""
+    unreadable = (it.path for it in listing.findings if it.code == "file_unreadable")
+    listed = {path for path in (*listing.entries, *unreadable) if "/" not in path}
+    changed = listed.symmetric_difference(names_at(log_dir))
+    if _has_changed(log_dir, listing.entries.get(layout.MANIFEST)):
+        changed.add(layout.MANIFEST)
+    return changed
+
+
+def _update_sizes(log_dir: int, listing: Listing) -> set[str]:
+    """Give the journal and the active segments their sizes at one moment.
+
+    Return the names in the log directory that must be read again.
+    """
+    checksums, logs = _select_active_files(listing)
+    journal = [it for it in [listing.entries.get(layout.JOURNAL)] if it is not None]
+    entries = (*checksums, *journal, *logs)
+    held = [it.path for it in entries if it.path in listing.held_fds]
+    sizes, is_quiet = _measure_between_writes(held, listing.held_fds)
+    outdated = set() if is_quiet else {layout.JOURNAL}
+    for entry in entries:
+        if (status := _stat_again(log_dir, entry)) is None:
+            outdated.add(entry.path.partition("/")[0])
+        elif (size := sizes.get(entry.path, status.st_size)) != entry.size:
+            listing.entries[entry.path] = replace(_make_entry(entry.path, entry, status), size=size)
+    return outdated
+
+
+def _measure_between_writes(
+    paths: Sequence[str], held_fds: Mapping[str, int]
+) -> tuple[dict[str, int], bool]:
+    """Return the sizes of held files, and whether the journal was the same before and after."""
+    journal = [held_fds[layout.JOURNAL]] if layout.JOURNAL in held_fds else []
+    fds = (*journal, *(held_fds[path] for path in paths), *journal)
+    for _ in range(_MAX_MEASUREMENTS):
         try:
-            status = status_of(path, dir_fd=log_dir)
+            # The pause between two writes is short, and ``lseek`` is much faster than ``fstat``.
+            sizes = [os.lseek(fd, 0, os.SEEK_END) for fd in fds]
+        except OSError:  # on a network share, another machine has deleted a file
+            return {}, False
+        if is_quiet := not journal or sizes[0] == sizes[-1]:
+            break
+    return dict(zip(paths, sizes[len(journal) :], strict=False)), is_quiet
+
+
+def _select_active_files(listing: Listing) -> tuple[Sequence[Entry], Sequence[Entry]]:
+    """Return the checksum files and the logs of the active segments, in the order of reading."""
+    active: dict[tuple[str, int], Entry] = {}
+    for entry in listing.entries.values():
+        if entry.kind is FileKind.SEGMENT_LOG and entry.type == "file":
+            key = entry.topic or "", entry.partition or 0
+            if key not in active or entry.path > active[key].path:  # base offsets are zero-padded
+                active[key] = entry
+    paths = (
+        layout.topic_file(topic, layout.segment_checksums(partition, log.base or 0))
+        for (topic, partition), log in active.items()
+    )
+    checksums = [listing.entries[path] for path in paths if path in listing.entries]
+    return checksums, sorted(active.values(), key=lambda it: it.topic != layout.INTERNAL_TOPIC)
+
+
+def _find_topics_with_new_logs(log_dir: int, listing: Listing) -> Iterator[str]:
+    """Yield the topics that have a log which the listing lacks."""
+    for topic in [path for path in listing.children if path and "/" not in path]:
+        try:
+            fd = open_preserving_atime(topic, DIRECTORY_FLAGS, log_dir)
+            try:
+                paths = [layout.topic_file(topic, name) for name in names_at(fd)]
+            finally:
+                os.close(fd)
         except OSError:
-            status = None
-        if entry is None or status is None:
-            if entry is not None or status is not None:
-                return False
-        elif (status.st_dev, status.st_ino, status.st_size) != (entry.dev, entry.ino, entry.size):
-            return False
-    return True
+            yield topic
+        else:
+            if any(map(layout.is_log_name, filterfalse(listing.entries.__contains__, paths))):
+                yield topic
 
 
 def _count_free_slots() -> int:

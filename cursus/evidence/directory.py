@@ -45,6 +45,7 @@ from cursus.evidence.fs.files import (
     open_preserving_atime,
     status_of,
 )
+from cursus.evidence.fs.held_files import HeldFile, HeldIndex
 from cursus.evidence.fs.listing import Listing, take_listing
 from cursus.evidence.fs.location import Location
 from cursus.evidence.fs.lock_probe import is_in_use, is_path_in_use
@@ -52,7 +53,6 @@ from cursus.evidence.fs.read_buffer import OnBytes, OnHole
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
 from cursus.findings import Finding
-from cursus.formats.segment import offset_index
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import (
@@ -319,7 +319,7 @@ class LogDirectory:
         entry = self._listing.entries.get(path)
         held_fd = self._listing.held_fds.get(path)
         if entry is not None and held_fd is not None:
-            return EvidenceFile(os.dup(held_fd), entry.size, path)
+            return self._open_held(entry, held_fd)
         kind = entry.kind if entry else None
         parent, _, name = path.rpartition("/")
         try:
@@ -351,14 +351,23 @@ class LogDirectory:
             raise _changed_error(path, "replaced by another file")
         return EvidenceFile(fd, opened_status.st_size, path)
 
+    def _open_held(self, entry: Entry, held_fd: int) -> EvidenceFile:
+        """Open a held file, so that every reader sees it as it was listed."""
+        if entry.kind is FileKind.SEGMENT_INDEX and entry.topic is not None:
+            name = layout.segment_log(entry.partition or 0, entry.base or 0)
+            log = self.get(layout.topic_file(entry.topic, name))
+            if log is not None and self.is_held(log.path):
+                log_fd = self._listing.held_fds[log.path]
+                return HeldIndex(os.dup(held_fd), entry.size, entry.path, log_fd, log.size)
+        return HeldFile(os.dup(held_fd), entry.size, entry.path)
+
     def _may_be_replaced(self, kind: FileKind | None) -> bool:
         return self.in_use is not False and kind in _REPLACED_BY_BROKER
 
     def read(self, path: str, limit: int) -> bytes:
         """Read at most ``limit`` + 1 bytes from the start of a regular file.
 
-        An offset index is returned as it was when its log was listed. Raises
-        :class:`UnreadableError`.
+        Raises :class:`UnreadableError`.
         """
         with self.open(path) as source:
             parts: list[bytes] = []
@@ -375,23 +384,7 @@ class LogDirectory:
                 raise UnreadableError(
                     str(error), report_unreadable(path, error, self._kind_of(path))
                 ) from None
-        return self._without_new_index_entries(path, b"".join(parts))
-
-    def _without_new_index_entries(self, path: str, data: bytes) -> bytes:
-        """Remove the entries that a broker has added to an index since its log was listed.
-
-        The file of an active index has its full size from the start, so its size does not show
-        which entries are new.
-        """
-        entry = self._listing.entries.get(path)
-        if entry is None or entry.kind is not FileKind.SEGMENT_INDEX or entry.topic is None:
-            return data
-        name = layout.segment_log(entry.partition or 0, entry.base or 0)
-        log = self._listing.entries.get(layout.topic_file(entry.topic, name))
-        held_fd = self._listing.held_fds.get(log.path) if log is not None else None
-        if log is None or held_fd is None or os.fstat(held_fd).st_size <= log.size:
-            return data
-        return offset_index.clear_entries_from(data, log.size)
+        return b"".join(parts)
 
     def prefetch(self, segments: Iterable[Entry]) -> None:
         """Announce which segments of a topic are scanned next, in this order.

@@ -24,7 +24,6 @@ from typing import Final
 
 from cursus.findings import Finding, Step, finding
 from cursus.formats.segment import offset_index
-from cursus.layout import MAX_OFFSET
 from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, UnreadableError
 from cursus.replay.verdicts import TOPICS_STEP
@@ -146,17 +145,12 @@ def index_prefix(evidence: Evidence, file: Entry) -> offset_index.IndexPrefix | 
 
 
 def load_index(
-    evidence: Evidence,
-    file: Entry | None,
-    *,
-    active: bool,
-    step: Step,
-    log_bytes: int = MAX_OFFSET,
+    evidence: Evidence, file: Entry | None, *, active: bool, step: Step
 ) -> IndexCheck | None:
     """Read an index, and report the problems that show without reading its log.
 
-    ``log_bytes`` is the size that the log had when the directory was listed. Returns ``None`` if
-    there is no index file. If the file is unreadable, the result has a finding but no ``prefix``.
+    Returns ``None`` if there is no index file. If the file is unreadable, the result has a finding
+    but no ``prefix``.
     """
     if file is None:
         return None
@@ -179,9 +173,8 @@ def load_index(
         with evidence.open(file.path) as source:
             size = source.size
             prefix = _read_if_intact(source)
-        if prefix is None or (prefix.positions and prefix.positions[-1] >= log_bytes):
-            # This slower read finds the position of a problem, and reports disk errors. It also
-            # omits the entries that a running broker has added since the log was listed.
+        if prefix is None:
+            # This slower read finds the position of a problem, and reports disk errors.
             data = evidence.read(file.path, MAX_INDEX_BYTES)
             prefix = offset_index.decode_valid_prefix(data[:MAX_INDEX_BYTES])
     except UnreadableError as error:

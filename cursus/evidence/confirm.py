@@ -1,14 +1,17 @@
 """Repeat the check of a log directory until its findings are confirmed.
 
 Every command that reports on a log directory uses this module, because a broker may be writing.
-A listing (``fs.listing``) shows the state of the directory at one moment, even then.
-But the broker may be in the middle of a change, for example between creating a topic's directory
-and declaring the topic. A *concern* is a finding that reports a refusal, a repair or missing data.
-A concern is confirmed only in one of these cases:
+A listing (``fs.listing``) tries to show the state of the directory at one moment, even then. But
+that can fail, and the broker may be in the middle of a change, for example between creating a
+topic's directory and declaring the topic. A *concern* is a finding that reports a refusal, a
+repair, missing data or a sign of loss (``losses.select_claims``). A concern is confirmed only in
+one of these cases:
 
 - No broker uses the directory, and the relevant files are unchanged after the check.
 - A second complete check, at least :data:`RETRY_SECONDS` seconds later, has the same result, and
   the relevant files are unchanged.
+- It is a sign of loss, and all :data:`MAX_ATTEMPTS` checks have found it. Otherwise the changes of
+  short-lived topics, or retention, could hide a loss for good.
 
 Growing logs and new segments do not count as changes, because earlier records stay the same. After
 :data:`MAX_ATTEMPTS` checks without a confirmed result, the verdict is "undetermined".
@@ -25,7 +28,7 @@ Source: docs/spec/README.md, decision 38.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, TypeVar
@@ -36,10 +39,11 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.location import Archived, Location
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.parallel_scan import plan
-from cursus.findings import CLAIMS_A_FAULT, Finding, finding
+from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay import partial
 from cursus.replay.interfaces import Entry
+from cursus.replay.losses import find_signs_of_loss, select_claims
 from cursus.replay.plan import Plan, replace_findings
 from cursus.replay.startup_config import StartupConfig
 
@@ -50,7 +54,8 @@ MAX_ATTEMPTS: Final = 8
 #: modifies another file.
 RETRY_SECONDS: Final = 1.0
 
-_CHANGED: Final = "file_changed_while_reading"
+#: The code that takes the place of a finding which stays unconfirmed.
+UNCONFIRMED: Final = "file_changed_while_reading"
 _CHECKING: Final = "checking"
 
 T = TypeVar("T")
@@ -58,11 +63,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A finding that needs confirmation: its ``code`` or message, and where it was found."""
+    """A finding that needs confirmation: its ``code`` or message, and where it was found.
+
+    ``subject`` tells apart the findings about several groups or partitions at one place.
+    """
 
     path: str
     code: str
     position: int | None = None
+    subject: tuple[object, ...] = ()
+    is_sign: bool = False
 
 
 class RetryCheck(Exception):
@@ -83,6 +93,7 @@ class CheckAttempts:
         self._attempts_left = MAX_ATTEMPTS
         # For each concern: when it was first seen, and the latest stamps of its relevant files.
         self._first_seen: dict[Concern, tuple[float, dict[str, _FileStamp]]] = {}
+        self._always_seen: set[Concern] = set()
 
     def confirm_or_retry(
         self, evidence: LogDirectory, concerns: Iterable[Concern]
@@ -110,12 +121,13 @@ class CheckAttempts:
             if not _has_only_grown(earlier_stamps, stamps):
                 since = now
             self._first_seen[concern] = since, stamps
-            if now - since < RETRY_SECONDS or concern.code == _CHANGED:
+            if now - since < RETRY_SECONDS or concern.code == UNCONFIRMED:
                 unconfirmed.append(concern)
+        self._always_seen = paths.keys() & (self._always_seen if previous else paths)
         self._attempts_left -= 1
         if unconfirmed and self._attempts_left:
             raise RetryCheck
-        return unconfirmed
+        return {it for it in unconfirmed if not (it.is_sign and it in self._always_seen)}
 
 
 def retry_until_confirmed(check: Callable[[CheckAttempts], T]) -> T:
@@ -172,27 +184,18 @@ def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAt
     if evidence.location.archived is not None:
         # Nobody changes an unpacked copy, so it needs no confirmation.
         return _adjust_for_archive(startup_plan, evidence.location.archived)
-    concerns = {
-        _to_concern(item)
-        for step in startup_plan.steps
-        for item in step.findings
-        if _needs_confirmation(item)
-    }
-    unconfirmed = attempts.confirm_or_retry(evidence, concerns)
+    concerns = _collect_concerns(startup_plan.findings)
+    unconfirmed = attempts.confirm_or_retry(evidence, concerns.values())
     if not unconfirmed:
         return startup_plan
 
     def mark_if_unconfirmed(item: Finding) -> Finding:
-        if (
-            not _needs_confirmation(item)
-            or item.code == _CHANGED
-            or _to_concern(item) not in unconfirmed
-        ):
+        if item.code == UNCONFIRMED or concerns.get(id(item)) not in unconfirmed:
             return item
         text = (
             f"the last of {MAX_ATTEMPTS} looks found {item.code}, but the directory kept changing"
         )
-        return finding(_CHANGED, item.path, message=text, step=item.step)
+        return finding(UNCONFIRMED, item.path, message=text, step=item.step)
 
     # Some of these findings may be wrong, so it is unknown what the broker would do. Drop the file
     # changes (``openings``) and the commits that were planned for its startup.
@@ -212,12 +215,20 @@ def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
     return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
 
-def _needs_confirmation(item: Finding) -> bool:
-    return item.effect in CLAIMS_A_FAULT or item.code == _CHANGED
-
-
-def _to_concern(item: Finding) -> Concern:
-    return Concern(item.path, item.code, item.position)
+def _collect_concerns(findings: Sequence[Finding]) -> dict[int, Concern]:
+    """Return the concerns by the ``id`` of their findings."""
+    signs = set(map(id, find_signs_of_loss(findings)))
+    return {
+        id(item): Concern(
+            item.path,
+            item.code,
+            item.position,
+            subject=tuple(map(item.detail.get, ("topic", "partition", "group"))),
+            is_sign=id(item) in signs,
+        )
+        for item in (*select_claims(findings), *(it for it in findings if it.code == UNCONFIRMED))
+        if item.step  # the others are about files that a healthy broker neither writes nor reads
+    }
 
 
 # -- reports -------------------------------------------------------------------------
@@ -245,7 +256,7 @@ def confirmed_report(
                 result, pending = error, [Concern("", str(error))]
             if attempts.confirm_or_retry(evidence, pending):
                 raise InventoryError(
-                    _CHANGED,
+                    UNCONFIRMED,
                     f"{evidence.log_dir} kept changing during {MAX_ATTEMPTS} looks; "
                     "stop the broker, or inspect a snapshot, and look again",
                 )
@@ -309,7 +320,7 @@ def _stamp_relevant_files(evidence: LogDirectory, path: str) -> dict[str, _FileS
 
 def _stamp_file(entry: Entry) -> _FileStamp:
     identity: tuple[object, ...] = (entry.type, entry.dev, entry.ino)
-    if entry.kind in {FileKind.SEGMENT_LOG, FileKind.JOURNAL}:
+    if entry.kind in layout.APPENDED_KINDS:
         return _FileStamp(identity, growing_size=entry.size)
     if entry.type == "directory":
         return _FileStamp(identity)

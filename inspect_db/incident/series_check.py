@@ -13,13 +13,22 @@ from typing import Any
 
 import msgspec
 
+from cursus import layout
+from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.checksums import may_fail_checksum
+from cursus.evidence.fs.location import Location
+from cursus.evidence.inventory import InventoryError
+from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.host.processes import connect_to_parent
+from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import find_signs_of_loss, select_faults
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
+from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.table import Config
 from inspect_db.check.judgement import Judgement, open_and_check
+from inspect_db.check.renames import view_without
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.failure import Failure
 from inspect_db.incident import verdict
@@ -32,30 +41,84 @@ def main() -> None:
 
 
 def compute_verdict(
-    settings: Mapping[str, Any], fill_from: Sequence[str], *, apart_from_gaps: bool
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+    new_backup: str | None = None,
+    *,
+    broker_is_running: bool = False,
 ) -> dict[str, Any]:
     """Return the JSON of ``inspect-db verdict`` for the ``log_dir`` of the settings, or ``error``.
 
-    Some keys are added, which only a series needs. With ``apart_from_gaps``, gaps in
-    offsets do not count in the verdict, but are listed as ``offset_gaps``. Pass intact backups
-    before damaged ones, because a record that differs from both is reported for the first.
+    Some keys are added, which only a series needs. Pass intact backups before damaged ones, because
+    a record that differs from both is reported for the first.
+
+    A ``new_backup`` is read in place of the log directory. It is also validated, and its gaps in
+    offsets do not count in the verdict, but are listed as ``offset_gaps``.
     """
     config = StartupConfig.from_config(Config(**settings))
     now = timestamps.from_unix_ns(time.time_ns())
+    log_dir = settings["log_dir"]
+    # With this name, the texts and commands are about the log directory.
+    source = log_dir if new_backup is None else Location(new_backup, name=log_dir)
     try:
-        with open_and_check(settings["log_dir"], config, now) as (evidence, whole_plan):
-            plan, gaps = separate_gaps(whole_plan) if apart_from_gaps else (whole_plan, [])
-            result = verdict.assess_plan(
-                evidence, plan, config, settings=settings, fill_from=fill_from
-            )
+        with open_and_check(source, config, now) as (evidence, plan):
+            if new_backup is None:
+                return _to_json(_assess(evidence, plan, config, settings, fill_from))
+            plan, gaps = separate_gaps(plan)
+            problem = _find_problem(evidence, plan, has_gaps=bool(gaps))
+            # With its checksum list, the backup would look like a restored log directory.
+            view = view_without(evidence, [layout.CHECKSUM_LIST], renames=())
+            # The assessment then looks for deleted files that only the broker still has open.
+            plan = replace(plan, in_use=broker_is_running)
+            result = _drop_impact_of_gaps(_assess(view, plan, config, settings, fill_from), gaps)
     except (Failure, OSError) as error:
         return {"error": str(error)}
-    result = replace(result, scrub=_drop_faults_of_backups(result.scrub))
-    return verdict.verdict_json(_drop_impact_of_gaps(result, gaps)) | {
+    if broker_is_running:
+        result = _drop_crash(result)
+    return _to_json(result) | {"offset_gaps": msgspec.to_builtins(gaps), "validation": problem}
+
+
+def _assess(
+    evidence: Evidence,
+    plan: Plan,
+    config: StartupConfig,
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+) -> Judgement:
+    assessment, offers, is_behind, scrub = verdict.assess_safely(
+        evidence, plan, config, settings, fill_from
+    )
+    return replace(
+        Judgement.of(plan),
+        assessment=assessment,
+        offers=offers,
+        behind_copy=is_behind,
+        scrub=_drop_faults_of_backups(scrub),
+    )
+
+
+def _to_json(result: Judgement) -> dict[str, Any]:
+    return verdict.verdict_json(result) | {
         "behind_backup": result.behind_copy,
         "removed_topics": result.scrub.removed_topics,
         "verified_backups": result.scrub.verified_backups,
-        "offset_gaps": msgspec.to_builtins(gaps),
+    }
+
+
+def _find_problem(evidence: Evidence, plan: Plan, *, has_gaps: bool) -> dict[str, Any] | None:
+    """Validate a backup as ``cursus-storage backup validate`` does, without another scan."""
+    try:
+        problem = validate_backup(evidence, plan, ignore_gaps=has_gaps).problem
+    except (InventoryError, FormatError) as error:
+        return {"message": str(error), "is_from_crash": False, "codes": []}
+    if problem is None:
+        return None
+    _, message = problem
+    has_only_repairs = plan.verdict == "starts_with_repairs"
+    return {
+        "message": message,
+        "is_from_crash": has_only_repairs and not find_signs_of_loss(plan.findings),
+        "codes": sorted({item.code for item in select_faults(plan.findings)}),
     }
 
 
@@ -75,6 +138,14 @@ def _drop_faults_of_backups(scrub: Scrub) -> Scrub:
         it for it in scrub.lost_keys if it.restored or not has_changed(it.backup_path, it.topic)
     ]
     return replace(scrub, differences=differences, lost_keys=lost)
+
+
+def _drop_crash(result: Judgement) -> Judgement:
+    """The cut of a running broker looks like the state after a crash, but there was none."""
+    if (assessment := result.assessment) is None:
+        return result
+    incidents = tuple(item for item in assessment.incidents if item.kind != "crash")
+    return replace(result, assessment=msgspec.structs.replace(assessment, incidents=incidents))
 
 
 def _drop_impact_of_gaps(result: Judgement, gaps: Sequence[OffsetGap]) -> Judgement:

@@ -60,6 +60,7 @@ from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay import verdict_text
+from cursus.replay.interfaces import Evidence
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
@@ -143,8 +144,14 @@ def assess_plan(
     config_file: str | None = None,
 ) -> Judgement:
     """Add the assessment, the scrub and the offers to the result of a startup check."""
-    assessment, offers, behind_backup, scrub = _assess_safely(
-        evidence, plan, config, settings, fill_from, config_file
+    assessment, offers, behind_backup, scrub = assess_safely(
+        evidence,
+        plan,
+        config,
+        settings,
+        fill_from,
+        config_file,
+        is_from_archive=evidence.location.is_copy,
     )
     # Warn of groups that retention has overtaken, unless other advice covers lost records.
     if not (assessment.impact or offers):
@@ -197,17 +204,21 @@ def compute_assessment(
     evidence: LogDirectory, plan: Plan, config: StartupConfig | None
 ) -> Assessment:
     """Return the incidents, impact and recovery steps. If nothing has happened, no log is read."""
-    result, *_ = _assess_safely(evidence, plan, config, settings={}, fill_from=(), config_file=None)
+    result, *_ = assess_safely(
+        evidence, plan, config, settings={}, fill_from=(), is_from_archive=evidence.location.is_copy
+    )
     return result
 
 
-def _assess_safely(
-    evidence: LogDirectory,
+def assess_safely(
+    evidence: Evidence,
     plan: Plan,
     config: StartupConfig | None,
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
-    config_file: str | None,
+    config_file: str | None = None,
+    *,
+    is_from_archive: bool = False,
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
     """Return the assessment, the optional steps, whether a backup has more data, and the scrub.
 
@@ -226,11 +237,7 @@ def _assess_safely(
         from inspect_db.incident.way_out import CommandContext
 
         context = CommandContext(
-            plan.log_dir,
-            settings,
-            fill_from,
-            is_from_archive=evidence.location.is_copy,
-            config=config_file,
+            plan.log_dir, settings, fill_from, is_from_archive=is_from_archive, config=config_file
         )
         with stage("computing the impact"):
             result = assess(evidence, plan, config, context)

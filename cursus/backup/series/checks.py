@@ -1,15 +1,17 @@
-"""Run the checks of a series: the verdict on the log directory, and the validation of a backup.
+"""Run the checks of a series: the verdict on the new backup, and a look at the log directory.
 
-The verdict comes from the inspector, which ``cursus`` does not import. It runs as a child process
-of the same installation (``inspect_db.incident.series_check``), and returns the verdict's JSON.
+The new backup is a consistent cut, so no race with the broker can make it look damaged. Its verdict
+comes from the inspector, which ``cursus`` does not import. That runs as a child process of the same
+installation (``inspect_db.incident.series_check``), and returns the verdict's JSON.
+
 Both checks list gaps in offsets separately, because only ``decisions`` knows which are accepted.
-
 ``settings`` are the broker's, and include ``log_dir``.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -19,16 +21,18 @@ import msgspec
 
 from cursus import layout
 from cursus.backup.series.decisions import Check, Outcome, Restorable
+from cursus.backup.staging import Backup
 from cursus.evidence import confirm
-from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.checksums import find_first_mismatch
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
-from cursus.evidence.inventory import InventoryError
-from cursus.findings import FormatError
+from cursus.findings import Finding
+from cursus.formats.timestamps import from_unix_ns
 from cursus.host.processes import start_child
 from cursus.replay.changed_records import RECORD_CHANGED
-from cursus.replay.losses import find_signs_of_loss, select_faults
+from cursus.replay.losses import find_signs_of_loss, select_claims
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
+from cursus.replay.startup_config import StartupConfig
+from cursus.replay.verdict_text import format_location
 from cursus.storage.errors import reason
 
 Document = Mapping[str, Any]
@@ -47,12 +51,20 @@ def find_change(backup: Path) -> str | None:
     return f"{mismatch.path}: {mismatch.message}" if mismatch else None
 
 
-def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) -> Check:
-    """Check the log directory as ``verdict --strict`` does, and compare it with ``backups``."""
-    document = request_verdict(settings, list(map(str, backups)), apart_from_gaps=True)
+def check_backup(
+    settings: Mapping[str, Any], new: Backup, references: Sequence[Path]
+) -> tuple[Check, Check]:
+    """Return the strict verdict on ``new`` as compared with ``references``, and its validation."""
+    document = request_verdict(
+        settings, list(map(str, references)), new.path, broker_is_running=new.running
+    )
     if "error" in document:
-        text = f"The log directory could not be checked: {document['error']}"
-        return Check(Outcome.NO_RESULT, (text,))
+        text = f"The new backup could not be checked: {document['error']}"
+        return Check(Outcome.NO_RESULT, (text,)), Check(Outcome.NO_RESULT)
+    return _interpret_verdict(document), _interpret_validation(document["validation"])
+
+
+def _interpret_verdict(document: Document) -> Check:
     outcome = Outcome.PASSED
     if document["verdict"] == "undetermined":
         outcome = Outcome.NO_RESULT
@@ -76,30 +88,50 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
     )
 
 
-def validate(backup: Path) -> Check:
-    """Check a backup as ``cursus-storage backup validate`` does."""
-    try:
-        with confirm.open_and_check(str(backup)) as (evidence, whole_plan):
-            plan, gaps = separate_gaps(whole_plan)
-            problem = validate_backup(evidence, plan, ignore_gaps=bool(gaps)).problem
-    except (InventoryError, FormatError) as error:
-        return Check(Outcome.DAMAGE, (f"The new backup is not valid: {error}",))
-    except (LogDirectoryError, OSError) as error:
-        return Check(Outcome.NO_RESULT, (f"The new backup could not be validated: {error}",))
+def _interpret_validation(problem: Document | None) -> Check:
     if problem is None:
-        return Check(Outcome.PASSED, gaps=tuple(gaps))
-    _, message = problem
-    text = f"The new backup is not valid: {message}"
-    if plan.verdict == "starts_with_repairs" and not find_signs_of_loss(plan.findings):
-        text += ". This is left from a crash, so start the broker"
-        return Check(Outcome.NO_RESULT, (text,), tuple(gaps))
-    codes = {item.code for item in select_faults(plan.findings)}
-    return Check(Outcome.DAMAGE, (text,), tuple(gaps), is_keepable=codes == {RECORD_CHANGED})
+        return Check(Outcome.PASSED)
+    text = f"The new backup is not valid: {problem['message']}"
+    if problem["is_from_crash"]:
+        return Check(
+            Outcome.NO_RESULT, (f"{text}. This is left from a crash, so start the broker",)
+        )
+    return Check(Outcome.DAMAGE, (text,), is_keepable=problem["codes"] == [RECORD_CHANGED])
+
+
+def check_log_directory(log_dir: str, settings: Mapping[str, Any]) -> Check:
+    """Look for damage that the new backup lacks: it is newer, or in what a backup leaves out.
+
+    A finding that stays unconfirmed does not count, because a busy broker can cause it. If it is
+    real, the next backup has it.
+    """
+    config = StartupConfig.from_settings(settings)
+    try:
+        with confirm.open_and_check(log_dir, config, from_unix_ns(time.time_ns())) as (_, whole):
+            plan, gaps = separate_gaps(whole)
+    except (LogDirectoryError, OSError) as error:
+        return Check(Outcome.NO_RESULT, (f"The log directory could not be checked: {error}",))
+    # A repair without a sign of loss is left from a crash, which the validation reports.
+    signs = find_signs_of_loss(plan.findings)
+    damage = [it for it in select_claims(plan.findings) if it.effect != "repairs" or it in signs]
+    if damage:
+        return Check(Outcome.DAMAGE, _quote_findings(damage), tuple(gaps), lacks_records=True)
+    unknown = (it for it in plan.findings if it.effect == "unknown")
+    if unreadable := [it for it in unknown if it.code != confirm.UNCONFIRMED]:
+        return Check(Outcome.NO_RESULT, _quote_findings(unreadable), tuple(gaps))
+    return Check(Outcome.PASSED, gaps=tuple(gaps))
+
+
+def _quote_findings(findings: Sequence[Finding]) -> tuple[str, ...]:
+    return tuple(
+        f"In the log directory, {format_location(item, length=False)}: {item.message}"
+        for item in findings
+    )
 
 
 def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Restorable | None:
     """Count what a recovery with ``backups`` could bring back. ``None`` means unknown."""
-    document = request_verdict(settings, list(map(str, backups)), apart_from_gaps=False)
+    document = request_verdict(settings, list(map(str, backups)))
     if "error" in document or document["verdict"] == "undetermined":
         return None
     offers = document["offers"]
@@ -117,7 +149,11 @@ def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Re
 
 
 def request_verdict(
-    settings: Mapping[str, Any], fill_from: Sequence[str], *, apart_from_gaps: bool
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+    new_backup: str | None = None,
+    *,
+    broker_is_running: bool = False,
 ) -> Document:
     """Get the verdict's JSON from the inspector. If there is none, the key ``error`` says why."""
     try:
@@ -125,9 +161,8 @@ def request_verdict(
     except OSError as error:
         return {"error": f"no process can start: {reason(error)}"}
     try:
-        child.send(
-            {"settings": settings, "fill_from": fill_from, "apart_from_gaps": apart_from_gaps}
-        )
+        request = {"settings": settings, "fill_from": fill_from, "new_backup": new_backup}
+        child.send(request | {"broker_is_running": broker_is_running})
         return dict(child.receive())
     except EOFError as error:
         return {"error": f"the inspector {error}"}

@@ -1,10 +1,9 @@
 """One run of a series. The order of its steps is what protects the last good backup:
 
 1. Lock the folder, record that a run has begun, and finish what a killed run has left.
-2. Make the backup, as ``.unchecked``. This comes before the comparison, so that no damage can slip
-   in between them.
-3. Compare the log directory with the last good backup, and validate the new one. If the last good
-   one is damaged, go back to an intact one, and compare again.
+2. Make the backup, as ``.unchecked``.
+3. Validate the new backup, and compare it with the last good one. If that one is damaged, go back
+   to an intact one, and compare again. Then look for further damage in the log directory.
 4. Durably give the new backup the name for its grade.
 5. Only then delete older backups, unless the last good one was damaged, and record the result.
 
@@ -151,8 +150,7 @@ class _Run:
         self._earlier = list_members(self._folder.path, state.own_names if state else ())
         taken = [*self._earlier, *self._folder.list_old_series().values()]
         new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
-        self._copy(new)
-        self._check(new, state or SeriesState())
+        self._check(new, self._copy(new), state or SeriesState())
         if self._request.new_series:
             return RunResult(self._begin_series(new))
         # Without the state, nothing says which gaps are new. The run then fails anyway.
@@ -172,21 +170,27 @@ class _Run:
                 self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
             return None
 
-    def _copy(self, new: Member) -> None:
-        if self._copy_when_ready(self._folder.path / new.name).left_out:
+    def _copy(self, new: Member) -> Backup:
+        backup = self._copy_when_ready(self._folder.path / new.name)
+        if backup.left_out:
             reason = "The new backup lacks the links or special files that the warnings name"
             self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
         self._new = new
+        return backup
 
-    def _check(self, new: Member, state: SeriesState) -> None:
+    def _check(self, new: Member, backup: Backup, state: SeriesState) -> None:
         self._references = decisions.choose_references(self._earlier, state.last_good, new.time)
-        check = self._check_log_directory(state)
-        while not self._request.new_series and self._rename_damaged_references(check):
+        verdict, validation = self._check_backup(backup, state)
+        while not self._request.new_series and self._rename_damaged_references(verdict):
             self._has_found_damaged_backup = True
             self._references = decisions.choose_references(self._earlier, state.last_good, new.time)
         if self._has_found_damaged_backup:
-            check = self._check_log_directory(state)
-        self._checks += (check, checks.validate(self._folder.path / new.name))
+            verdict, validation = self._check_backup(backup, state)
+        self._checks += (verdict, validation)
+        # The log directory would only show the same damage again.
+        if Outcome.DAMAGE not in {verdict.outcome, validation.outcome}:
+            log_dir, settings = self._request.log_dir, self._settings or {}
+            self._checks.append(checks.check_log_directory(log_dir, settings))
 
     def _rename_damaged_references(self, check: Check) -> bool:
         """Verify the references, except those that the comparison has already read as intact."""
@@ -208,20 +212,23 @@ class _Run:
         self._print(report.format_damage(member, damaged, change))
         return damaged
 
-    def _check_log_directory(self, state: SeriesState) -> Check:
+    def _check_backup(self, backup: Backup, state: SeriesState) -> tuple[Check, Check]:
+        """Return the verdict on the new backup, and its validation."""
         try:
             self._settings = self._request.load_settings()
         except ConfigError as error:
-            return Check(Outcome.NO_RESULT, (f"The broker's settings are invalid: {error}",))
+            reason = f"The broker's settings are invalid: {error}"
+            return Check(Outcome.NO_RESULT, (reason,)), Check(Outcome.NO_RESULT)
         references = [] if self._request.new_series else self._references
         earlier = (state.retention.get(format_time(item.time), {}) for item in references)
         stricter = retention.find_stricter_limits(self._settings, earlier)
         intact_first = sorted(references, key=lambda item: item.grade is Grade.DAMAGED)
         paths = self._folder.locate(intact_first)
-        check = checks.check_log_directory(self._settings | stricter, paths)
+        verdict, validation = checks.check_backup(self._settings | stricter, backup, paths)
         if stricter:
-            return check._replace(notes=(*check.notes, report.format_raised_limits(stricter)))
-        return check
+            notes = (*verdict.notes, report.format_raised_limits(stricter))
+            verdict = verdict._replace(notes=notes)
+        return verdict, validation
 
     def _copy_when_ready(self, path: Path) -> Backup:
         for second in range(_BROKER_WAIT_SECONDS):

@@ -16,6 +16,7 @@ from support.warm_commands import warm_commands
 
 from cursus.backup.series import checks
 from cursus.backup.series.decisions import Outcome
+from cursus.backup.staging import Backup
 from cursus.cli.backup import backup
 
 ROOT = Path(__file__).parents[3]
@@ -104,9 +105,10 @@ def test_a_backup_with_the_name_of_an_archive_gets_a_warning(shop, tmp_path):
 def test_an_inspector_that_dies_gives_no_result(monkeypatch):
     start = checks.start_child
     monkeypatch.setattr(checks, "start_child", lambda *_: start("sys", "exit"))
-    assert checks.check_log_directory({}, ())[:2] == (
+    verdict, _ = checks.check_backup({}, Backup("new", 0, 0, False, ()), ())
+    assert verdict[:2] == (
         Outcome.NO_RESULT,
-        ("The log directory could not be checked: the inspector ended with code 0",),
+        ("The new backup could not be checked: the inspector ended with code 0",),
     )
 
 

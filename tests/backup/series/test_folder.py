@@ -47,9 +47,9 @@ class StagedNights(Nights):
     def __init__(self, root, monkeypatch):
         super().__init__(root, make_backup=self._copy)
         self.log_dir.mkdir()
-        monkeypatch.setattr(checks, "check_log_directory", self._compare)
+        monkeypatch.setattr(checks, "check_backup", self._compare)
+        monkeypatch.setattr(checks, "check_log_directory", lambda *_: PASSED)
         monkeypatch.setattr(checks, "find_change", lambda it: None if is_intact(it) else "changed")
-        monkeypatch.setattr(checks, "validate", lambda _: self._validation)
         monkeypatch.setattr(checks, "count_restorable", lambda *_: Restorable())
         monkeypatch.setattr(os, "fsync", lambda _: None)  # the model decides what is durable
 
@@ -83,11 +83,11 @@ class StagedNights(Nights):
         disk.sync_directory(str(self.folder))
         return Backup(target, 2, 2, True, left_out)
 
-    def _compare(self, _settings, backups):
+    def _compare(self, _settings, _new, backups):
         self.references = [it.name for it in backups]
         if self._verdict is Killed:
             raise Killed
-        return self._verdict
+        return self._verdict, self._validation
 
 
 @pytest.fixture

@@ -2,7 +2,9 @@
 
 import copy as copying
 import re
+import shutil
 import textwrap
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,10 +19,14 @@ from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
 from cursus.backup.series.status import read_status
+from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
+from cursus.client.sync import Client
+from cursus.evidence import confirm, directory
+from cursus.formats.metadata.checkpoints import encode_hwm
 from cursus.formats.record import Record
-from cursus.layout import CHECKSUM_LIST, INTERNAL_TOPIC, MANIFEST
+from cursus.layout import CHECKSUM_LIST, INTERNAL_TOPIC, JOURNAL, MANIFEST, segment_log
 from inspect_db.cli.program import run
 from inspect_db.incident.series_check import compute_verdict
 
@@ -272,6 +278,104 @@ def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is
         assert "another version of 1 record" in nights.output
     nights.repair()
     assert shop.read("rides") == shop.ledger["rides"]
+
+
+@pytest.mark.slow
+def test_keeping_a_record_is_not_enough_if_a_log_also_has_a_new_gap(nights, shop):
+    lose_end(shop, "carts")
+    shop.change(b"ride 1-1", b"ride 9-1")
+    assert nights.run() == "suspect"
+    assert "no new series is needed" not in nights.output
+    run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
+    assert nights.run() == "suspect"
+
+
+@pytest.mark.slow
+def test_keeping_a_record_is_not_enough_after_a_backup_with_other_damage(nights, shop):
+    intact = copy(shop.log_dir, nights.root / "intact")
+    shop.remove("carts", 1)
+    assert nights.run() == "suspect"
+    shutil.rmtree(shop.log_dir)
+    intact.rename(shop.log_dir)
+    shop.change(b"ride 1-1", b"ride 9-1")
+    assert nights.run() == "suspect"
+    assert "no new series is needed" not in nights.output
+    run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
+    assert nights.run() == "suspect"
+
+
+# -- what only the log directory shows ---------------------------------------------------
+
+
+def after_the_copy(nights, action):
+    def make_backup(log_dir, target):
+        backup = back_up(log_dir, target)
+        action()
+        return backup
+
+    nights.options["make_backup"] = make_backup
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("accident", "arguments", "reason"),
+    [
+        ("remove", ("rides", 2), "rides/0 has a gap at offsets 8 to 11"),
+        ("change", (b"ride 1-1", b"ride 9-1"), "In the log directory, rides/partition_0_"),
+        pytest.param("cut", ("rides",), "In the log directory, rides/", marks=full_size),
+    ],
+)
+def test_damage_after_the_copy_makes_the_backup_suspect(nights, shop, accident, arguments, reason):
+    nights.run()
+    after_the_copy(nights, lambda: getattr(shop, accident)(*arguments))
+    assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2.suspect")
+    assert reason in nights.output
+    assert "inspect-db verdict /data --strict" in nights.output
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+@pytest.mark.slow
+def test_a_fault_that_no_second_look_confirms_fails_no_night(nights, shop, monkeypatch):
+    """Each look finds another topic that the manifest does not declare yet."""
+    monkeypatch.setattr(confirm, "RETRY_SECONDS", 0.001)
+    looks, take_listing = [], directory.take_listing
+
+    def list_beside_new_topic(*arguments, hold, **options):
+        if hold:
+            for path in shop.log_dir.glob("job-*"):
+                shutil.rmtree(path)
+            looks.append(shop.log_dir / f"job-{len(looks)}")
+            looks[-1].mkdir()
+            (looks[-1] / segment_log(0, 0)).touch()
+        return take_listing(*arguments, hold=hold, **options)
+
+    with BrokerProcess(shop.log_dir):
+        nights.run()
+        monkeypatch.setattr(directory, "take_listing", list_beside_new_topic)
+        assert (nights.run(keep=1), nights.names()) == ("good", "2"), nights.output
+    assert len(looks) == 8
+
+
+@pytest.mark.slow
+def test_a_deleted_file_that_only_the_broker_has_open_fails_the_night(nights, shop):
+    with BrokerProcess(shop.log_dir) as broker, Client(broker.address) as client:
+        nights.run()
+        with client.transaction("till") as transaction:
+            transaction.put("payments", "late")
+        after_the_copy(nights, lambda: (broker.freeze(), (shop.log_dir / JOURNAL).unlink()))
+        assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2.suspect")
+        broker.kill()
+    assert f"The broker still has {JOURNAL} open" in nights.output
+
+
+@pytest.mark.slow
+def test_the_reasons_beside_a_running_broker_mention_no_crash(nights, shop):
+    (shop.log_dir / "carts" / "partition_0.hwm").write_bytes(encode_hwm(1))
+    shop.change(b"ride 1-1", b"ride 9-1")
+    nights.options["make_backup"] = lambda *paths: replace(back_up(*paths), running=True)
+    assert nights.run() == "suspect"
+    assert "crash" not in nights.output
 
 
 # -- a backup that is damaged later ------------------------------------------------------

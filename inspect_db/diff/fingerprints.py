@@ -113,11 +113,21 @@ class Outcome:
     unproven: Offsets = field(default_factory=Offsets)
 
 
-def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
-    """Compare two sides. A fingerprint must depend on the offset too."""
+def compare(
+    first: Fingerprints, second: Fingerprints, skipped: Sequence[tuple[int, int]] = ()
+) -> Outcome:
+    """Compare two sides. A fingerprint must depend on the offset too.
+
+    ``skipped`` has the first and last offset of each range that is left out on both sides.
+    """
     outcome = Outcome()
     for start, end in pairwise(_window_boundaries([*first.chunks, *second.chunks])):
         a, b = first.read_range(start, end), second.read_range(start, end)
+        for low, high in skipped:
+            a, b = (
+                it[(it["offset"] < np.uint64(low)) | (it["offset"] > np.uint64(high))]
+                for it in (a, b)
+            )
         offset_in_b, record_in_b = _match_records(a, b)
         offset_in_a, record_in_a = _match_records(b, a)
         outcome.only_a.add(a[~offset_in_b])

@@ -23,14 +23,13 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from cursus.console.terminal import format_quantity, format_range
-from cursus.layout import INTERNAL_TOPIC, parse_numbered_segment
+from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET, parse_numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.db import record_reader
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, read_fully
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
-from inspect_db.failure import Failure
 from inspect_db.schema import SLOT_COLUMNS, schema_objects
 from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name, from_number
@@ -55,7 +54,8 @@ select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, s.siz
     exists (
         select 1 from damage as d
         where d.topic = s.topic and d.partition = s.partition and d.first_offset < s.base_offset
-    ) as after_loss
+    ) as after_loss,
+    lead(s.base_offset) over (partition by s.topic, s.partition order by f.path) as next_base
 from segments as s join files as f using (file_id)
 where s.state = 'live'
 """
@@ -64,7 +64,8 @@ where s.state = 'live'
 class _Segment(NamedTuple):
     """A live segment of one side.
 
-    It is ``self_contained`` if it has no offsets that belong in another segment.
+    It is ``self_contained`` if it has no offsets that belong in another segment. ``next_base``
+    is the base offset of the following segment, if there is one.
     """
 
     path: str
@@ -73,6 +74,7 @@ class _Segment(NamedTuple):
     undecoded_bytes: int
     self_contained: bool
     ref: SegmentRef
+    next_base: int | None
 
     @property
     def identity(self) -> tuple[str, bytes | None, int | None]:
@@ -122,7 +124,7 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
     segments = defaultdict(list)
     for row in side.query(_LIVE_SEGMENTS):
         path, topic, partition, base, active, compacted, size = row[:7]
-        digest, file_id, undecoded_bytes, self_contained, after_loss = row[7:]
+        digest, file_id, undecoded_bytes, self_contained, after_loss, next_base = row[7:]
         path, topic, partition = from_name(path), from_name(topic), int(partition)
         ref = SegmentRef(
             path,
@@ -148,6 +150,7 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
                 undecoded_bytes=undecoded_bytes,
                 self_contained=self_contained,
                 ref=ref,
+                next_base=None if next_base is None else int(next_base),
             )
         )
     return segments
@@ -205,29 +208,56 @@ def _compare_segments(
     from_files = all(side.directory is not None for side in pair.sides)
     with tempfile.TemporaryFile() as file_a, tempfile.TemporaryFile() as file_b:
         fingerprints = Fingerprints(file_a), Fingerprints(file_b)
+        skipped = []
         for side, segments, into in zip(pair.sides, (a, b), fingerprints, strict=True):
             try:
                 for segment in segments:
-                    if from_files:
-                        _fingerprint_file(pair, side, segment, into)
-                    else:
+                    if not from_files:
                         _fingerprint_rows(pair, side, segment, into, reader)
+                    elif not _fingerprint_file(pair, side, segment, into):
+                        skipped.append(_skip_segment(pair, name, side, segment))
             except _UnknownOffsetsError:
                 reason = f"after a loss in {side.label}, their offsets are unknown"
                 pair.note_not_compared(f"the records of {name}: {reason}")
                 return Outcome()
-        return compare(*fingerprints)
+        return compare(*fingerprints, skipped)
 
 
-def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
-    """Add the fingerprints of a segment's records to ``into``, from the segment file."""
+def _skip_segment(pair: Pair, name: str, side: Side, segment: _Segment) -> tuple[int, int]:
+    """Note that a segment is not compared, and return its first and last possible offset."""
+    first, last = segment.ref.base, MAX_OFFSET
+    offsets = f"the offsets from {first} on"
+    if segment.ref.number is not None:  # its name does not show its offsets
+        first, offsets = 0, "the records"
+    elif segment.next_base is not None:
+        last = max(segment.next_base - 1, first)
+        offsets = format_range("offset", first, last)
+    pair.note_not_compared(
+        f"{offsets} of {name}: {segment.path} was removed or replaced in {side.label} during the "
+        "comparison, or can no longer be read"
+    )
+    return first, last
+
+
+def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> bool:
+    """Add the fingerprints of a segment's records to ``into``, from the segment file.
+
+    Return False if the file is no longer the one in the database. Retention or compaction can have
+    removed it since that was built.
+    """
     assert side.directory is not None
     entry = side.directory.get(segment.path)
-    ((changed_at,),) = side.query("select ctime_ns from files where file_id = ?", segment.file_id)
-    if entry is None or entry.ctime_ns != from_number(changed_at):
-        pair.note_not_compared(
-            f"later writes: {segment.path} changed in {side.label} while it was read"
-        )
+    sql = "select inode, ctime_ns from files where file_id = ?"
+    inode, changed_at = map(from_number, next(side.query(sql, segment.file_id)))
+    if entry is None:
+        return False
+    if entry.ctime_ns != changed_at:
+        if entry.ino != inode or entry.size < segment.ref.size:
+            return False
+        if not side.judgement.in_use:  # which has one such note for all its files
+            pair.note_not_compared(
+                f"later writes: {segment.path} changed in {side.label} while it was read"
+            )
 
     def add_batch(batch: RecordBatch) -> None:
         if len(batch):
@@ -245,13 +275,9 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
 
     try:
         with side.directory.open(segment.path) as file:
-            was_read = side.directory.scan(segment.ref, add_batch).end != "unreadable"
+            return side.directory.scan(segment.ref, add_batch).end != "unreadable"
     except UnreadableError:
-        was_read = False
-    if not was_read:
-        raise Failure(
-            f"{side.name}/{segment.path} can no longer be read. Stop the broker, or compare a copy"
-        )
+        return False
 
 
 def _fingerprint_rows(

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import shutil
+import subprocess
 from dataclasses import replace
 
 import msgspec
@@ -15,10 +16,11 @@ from support.sent_evidence import private, run_inspector, write_reports, write_t
 
 import inspect_db
 from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
 from cursus.formats import record
 from cursus.formats.metadata import manifest as topic_manifest
 from inspect_db import fixtures
-from inspect_db.diff import compare, fingerprints
+from inspect_db.diff import compare, fingerprints, sides
 
 HEALTHY = "small-healthy"
 AS_OF = help_.FIXTURES[HEALTHY].as_of
@@ -326,3 +328,30 @@ def test_offsets_that_are_unknown_after_a_loss_are_not_named(tmp_path):
     comparison = diff(a, b)
     assert (comparison.result, list_messages(comparison, "records")) == ("different", [])
     assert any("offsets are unknown" in text for text in comparison.not_compared)
+
+
+@pytest.mark.parametrize("change", ["retention", "compaction"])
+def test_a_segment_that_goes_during_the_comparison_leaves_the_rest(change, tmp_path, monkeypatch):
+    logs, open_files = tmp_path / "logs", sides.open_directory
+
+    def open_after_change(location):
+        if location.path == str(logs):
+            (logs / "new").write_bytes(first.read_bytes()[:10])
+            (logs / "new").rename(first) if change == "compaction" else first.unlink()
+        return open_files(location)
+
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("rides", {"partitions": 1})
+        runtime.storage.publish("rides", 0, [record.Record(payload=b"old")] * 2)
+        subprocess.run(["cp", "-a", logs, tmp_path / "backup"], check=True)
+        for _ in range(2):
+            runtime.storage.publish("rides", 0, [record.Record(payload=b"new")] * 3)
+            runtime.storage.partition("rides", 0).roll()
+        first = logs / "rides" / layout.segment_log(0, 0)
+        monkeypatch.setattr(sides, "open_directory", open_after_change)
+        comparison = diff(tmp_path / "backup", logs)
+    assert list_messages(comparison, "records") == ["rides/0 gains 3 records: offsets 5 to 7"]
+    assert [it for it in comparison.not_compared if "rides" in it] == [
+        f"offsets 0 to 4 of rides/0: rides/{first.name} was removed or replaced in B during the "
+        "comparison, or can no longer be read"
+    ]

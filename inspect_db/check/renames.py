@@ -107,8 +107,7 @@ def with_renames_reverted(
     """
     with ExitStack() as stack:
         renames: list[Rename] = []
-        is_stopped_current_release = plan.release.age == "current" and not evidence.in_use
-        if is_stopped_current_release and (faults := select_faults(plan.findings)):
+        if plan.release.age == "current" and (faults := select_faults(plan.findings)):
             rescued = _find_rescued(evidence, plan, faults)
             others = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
             renames = [*rescued.values(), *(it for it in others if it.original not in rescued)]
@@ -155,7 +154,7 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
 def _find_rotated_logs(evidence: Evidence, plan: Plan) -> dict[str, list[Rename]]:
     """Find the files of faulty topics that are named like an existing log plus a suffix."""
     faulty_topics = _find_faulty_names(select_faults(plan.findings), plan)
-    if not faulty_topics or evidence.in_use:
+    if not faulty_topics:
         return {}
     renames_by_suffix: dict[str, list[Rename]] = {}
     for item in plan.findings:

@@ -110,6 +110,20 @@ def test_undoing_a_rename_gives_the_same_files(name, logs, history):
     assert files(logs) == files(history / "new")
 
 
+@pytest.mark.slow
+def test_a_compressed_segment_is_not_lost_beside_a_running_broker(logs, history):
+    with BlockingRuntime.start(str(logs)):
+        subprocess.run(["gzip", logs / SECOND], check=True)
+        document = verdict_document(logs)
+    assert kinds(document) == ["renamed"]
+    assert figures(document) == {("rides", "recoverable"): ("exact", 10)}
+    stop, rerun = document["way_out"]
+    assert stop["command"] == "systemctl stop cursus"
+    assert "verdict" in rerun["text"]
+    follow(verdict_document(logs))
+    assert files(logs) == files(history / "new")
+
+
 def retire(logs):
     (logs / SECOND).rename(logs / f"{SECOND}.deleted.1")
 

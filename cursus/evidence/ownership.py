@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -31,7 +32,7 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.record import MAGIC
 from cursus.formats.segment.columns import record_prefix
-from cursus.host.access import can_write_in
+from cursus.host.access import WRITE_IN_DIRECTORY, Account
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
@@ -340,5 +341,6 @@ def _read_only_directories(evidence: Evidence, owners: Ownership) -> list[str]:
     If all directories are read-only, as in a snapshot, the result is empty.
     """
     directories = [".", *(path for path in sorted(owners.broker_paths) if evidence.children(path))]
-    read_only = [path for path in directories if not can_write_in(f"{evidence.log_dir}/{path}")]
+    has_access = partial(Account.current().has_access, needed=WRITE_IN_DIRECTORY)
+    read_only = [path for path in directories if not has_access(f"{evidence.log_dir}/{path}")]
     return read_only if read_only != directories else []

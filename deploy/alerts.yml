@@ -289,7 +289,8 @@ groups:
           description: >-
             The output of the last good run names the topic. If that was a mistake, restore the
             topic before `--keep` deletes its last copy. The next good backup ends this alert. See
-            docs/backup.md#deleting-old-backups.
+            docs/backup.md#deleting-old-backups. If you use short-lived topics, see
+            docs/broker-reference.md#alerts-about-backups.
 
       # A short-lived certificate is usually renewed when a third of its lifetime is left.
       - alert: CursusCertificateExpires

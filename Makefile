@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak busy survive bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -227,6 +227,10 @@ programs: setup
 # instead, and says how often it was certain.
 soak: setup
 	@$(CAMPAIGN) $(if $(MINUTES),beside-a-broker --options="--minutes $(MINUTES)",soak)
+
+# Every command and the nightly run beside a busy broker with 150 partitions, healthy and damaged.
+busy: setup
+	@$(CAMPAIGN) busy
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute.

@@ -44,6 +44,12 @@ def _define_simulation(name: str, sample: int) -> Part:
 
 #: The samples add up to under 24 minutes. Short ones come last, so that both cores stay busy.
 PARTS = (
+    Part(
+        "busy",
+        "campaigns.busy.campaign",
+        full="--verdicts 100 --nights 30 --others 20 --accidents 5",
+        sample="--verdicts 5 --nights 2 --others 1 --accidents 1 --seed {seed}",
+    ),
     _define_incidents("salvage", "campaign", range(1_000_000), full=2000, sample=120),
     _define_incidents("advice", "advice", range(500_000), full=500, sample=16),
     _define_incidents("backups", "advice", range(1_000_000, 2_000_000), full=500, sample=12),

@@ -1,0 +1,1 @@
+"""Every command beside a large, busy broker. See :mod:`campaigns.busy.campaign`."""

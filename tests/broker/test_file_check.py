@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from support.upkeep_help import (
@@ -285,13 +286,109 @@ def test_the_brokers_own_work_raises_nothing(logs, caplog, monkeypatch, oddity):
     assert_starts_clean(logs)
 
 
-@pytest.mark.slow
-def test_a_program_may_change_its_working_directory(tmp_path, monkeypatch, caplog):
-    monkeypatch.chdir(tmp_path)
+def rename_it(run):
+    run.rename(run.with_name("renamed"))
+
+
+def remove_it(run):
+    run.rmdir()
+
+
+def make_it_again(run):
+    run.rmdir()
+    run.mkdir()
+
+
+def put_a_copy_in_its_place(run):
+    rename_it(run)
+    shutil.copytree(run.with_name("renamed"), run)
+
+
+def enter_its_neighbour(run):
+    run.with_name("next").mkdir()
+    os.chdir(run.with_name("next"))
+
+
+def leave_it(_run):
+    os.chdir("/")
+
+
+def move_it_down(run):
+    run.with_name("old").mkdir()
+    run.rename(run.with_name("old") / "run")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """The working directory."""
+    (tmp_path / "run").mkdir()
+    monkeypatch.chdir(tmp_path / "run")
+    return tmp_path / "run"
+
+
+@pytest.mark.parametrize(
+    ("log_dir", "change"),
+    [
+        ("logs", rename_it),
+        ("logs", put_a_copy_in_its_place),
+        ("../logs", rename_it),
+        ("../logs", remove_it),
+        ("./../logs/", make_it_again),
+        ("../logs", enter_its_neighbour),
+        ("{top}/logs", remove_it),
+    ],
+)
+def test_only_a_real_loss_stops_the_writes_after_a_change_of_the_working_directory(
+    run, caplog, log_dir, change
+):
+    logs = Path(log_dir := log_dir.format(top=run.parent))
+    with store(log_dir, ManualMachine()) as engine:
+        storage = engine.storage
+        prepare(storage)
+        change(run)
+        for number in (2, 3):  # the second round opens the files again
+            engine.after(3 * MINUTE * (number - 2))
+            for write in (publish, commit, begin, snapshot):
+                write(storage, number)
+        assert "another program" not in caplog.text
+
+        expected = {
+            f"{LOG}.epoch-1.rescued": (logs / LOG).read_bytes(),
+            f"{JOURNAL}.rescued": (logs / JOURNAL).read_bytes(),
+        }
+        for name in (LOG, JOURNAL, SNAPSHOTS):
+            (logs / name).unlink()
+        with pytest.raises(StoreError, match="another program"):
+            publish(storage, 4)
+        engine.after(MINUTE)
+        assert not storage.partition("carts", 0).writable  # its file of snapshots was closed
+        assert list_rescued(logs) == expected
+
+
+def test_logs_that_are_moved_to_the_old_name_of_the_working_directory_are_lost(run, caplog):
     with store("logs", ManualMachine()) as engine:
         prepare(engine.storage)
-        monkeypatch.chdir("/")
+        rename_it(run)
+        run.mkdir()
+        os.rename("logs", run / "logs")
+        with pytest.raises(StoreError, match="another program"):
+            publish(engine.storage, 2)
+        assert f"has moved logs/{LOG} to {run}/logs/{LOG}. Move it back" in caplog.text
+        os.rename(run / "logs", "logs")
+
+
+@pytest.mark.parametrize(("log_dir", "change"), [("logs", leave_it), ("../logs", move_it_down)])
+def test_an_open_log_is_still_watched_while_its_path_leads_elsewhere(run, caplog, log_dir, change):
+    logs = Path(log_dir).resolve()
+    with store(log_dir, ManualMachine()) as engine:
+        prepare(engine.storage)
+        change(run)
         publish(engine.storage, 2)
         engine.after(MINUTE)
-        monkeypatch.chdir(tmp_path)
-    assert "another program" not in caplog.text
+        assert "another program" not in caplog.text
+        (logs / LOG).unlink()
+        with pytest.raises(StoreError, match="another program"):
+            publish(engine.storage, 3)
+        run.mkdir(exist_ok=True)
+        os.chdir(run)
+    assert list(list_rescued(logs)) == [f"{LOG}.epoch-1.rescued"]

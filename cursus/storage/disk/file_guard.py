@@ -18,7 +18,6 @@ Source: docs/spec/broker.md, section 9.4.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -62,7 +61,7 @@ class FileGuard:
     def watch(self, file: WritableFile, path: str, size: int) -> None:
         """Watch a file that the store has just opened, instead of the previous one."""
         self._file, self.path, self.size = file, path, size
-        self._open_file = OpenFile.of(file, os.path.join(self._rescuer.working_directory, path))
+        self._open_file = OpenFile.of(file, path, self._rescuer.base_directory)
 
     def confirm_synced(self) -> None:
         """Permit the store to acknowledge what it has synced. Raises :class:`FileLostError`."""
@@ -85,7 +84,7 @@ class FileGuard:
         open_file, size = self._open_file, self.size
         if open_file is not None and open_file.is_recognisable:
             return not open_file.has_its_name()
-        if size is None or self._rescuer.has_left_working_directory():
+        if size is None or self._rescuer.base_directory.is_left():
             return False
         try:
             status = self._rescuer.fs.status(self.path)

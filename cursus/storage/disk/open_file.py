@@ -7,30 +7,74 @@ need not have descriptors, so none of this is a part of ``WritableFile``.
 from __future__ import annotations
 
 import os
+import re
 import stat
 from contextlib import suppress
-from typing import Self
+from typing import Final, Self
 
 from cursus import layout
 from cursus.storage.disk.durable import WritableFile, find_descriptor
 
+_LEADING_DOTS: Final = re.compile(r"(?:\.\.?(?:/+|$))*")
+
+
+class BaseDirectory:
+    """The directory at which a relative ``log_dir`` begins: ``.`` for ``a``, ``..`` for ``../a``.
+
+    It is recognised by its inode, because relative paths keep working after it has been renamed.
+    """
+
+    def __init__(self, log_dir: str) -> None:
+        self._dots = _find_leading_dots(log_dir) or os.curdir
+        self._absolute = ""
+        self._status: os.stat_result | None = None
+        if not os.path.isabs(log_dir):
+            with suppress(OSError):
+                self._absolute, self._status = os.path.abspath(self._dots), os.stat(self._dots)
+
+    def is_left(self) -> bool:
+        """Do the relative paths lead elsewhere now, for example after ``os.chdir``?"""
+        if self._status is None or self._is_at(self._dots):
+            return False
+        with suppress(OSError):  # a share can renumber its directories when it reconnects
+            return not os.path.samefile(self._dots, self._absolute)
+        return True
+
+    def find_absolute_path(self, path: str) -> str | None:
+        """Return what a relative path meant at the start, unless this directory was renamed."""
+        if not self._is_at(self._absolute):
+            return None
+        return os.path.join(self._absolute, path.removeprefix(_find_leading_dots(path)))
+
+    def _is_at(self, path: str) -> bool:
+        with suppress(OSError):
+            return self._status is not None and os.path.samestat(os.stat(path), self._status)
+        return False
+
+
+def _find_leading_dots(path: str) -> str:
+    match = _LEADING_DOTS.match(path)
+    return match[0] if match else ""
+
 
 class OpenFile:
-    """The file behind a descriptor that has just been opened at the absolute ``path``."""
+    """The file behind a descriptor that has just been opened at ``path``."""
 
-    def __init__(self, descriptor: int, path: str) -> None:
+    def __init__(self, descriptor: int, path: str, base: BaseDirectory) -> None:
         self._descriptor = descriptor
-        self._path = os.fsencode(path)
+        self._path = path
+        self._encoded_path = os.fsencode(path)
+        self._base = base
         status = os.fstat(descriptor)
         self._inode, self._device = status.st_ino, status.st_dev
         #: False if the file system reports different inodes for a name and for its descriptor.
         self.is_recognisable = self.has_its_name()
 
     @classmethod
-    def of(cls, file: WritableFile, path: str) -> Self | None:
+    def of(cls, file: WritableFile, path: str, base: BaseDirectory) -> Self | None:
         """Return ``None`` if ``file`` has no descriptor."""
         descriptor = find_descriptor(file)
-        return cls(descriptor, path) if descriptor >= 0 else None
+        return cls(descriptor, path, base) if descriptor >= 0 else None
 
     @property
     def proc_path(self) -> str:
@@ -39,8 +83,15 @@ class OpenFile:
 
     def has_its_name(self) -> bool:
         """Does the path still lead to this file? Every acknowledgement waits for this."""
+        if self._may_be_at(self._encoded_path):
+            return True
+        # A program can go on writing to an open file after it has left its working directory.
+        absolute_path = self._base.find_absolute_path(self._path)
+        return absolute_path is not None and self._may_be_at(absolute_path)
+
+    def _may_be_at(self, path: str | bytes) -> bool:
         try:
-            named = os.lstat(self._path)
+            named = os.lstat(path)
             if named.st_ino == self._inode and named.st_dev == self._device:
                 return True
             # A share can renumber its files when it reconnects.
@@ -65,10 +116,3 @@ class OpenFile:
         """Return the owner, the group and the mode."""
         status = os.fstat(self._descriptor)
         return status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)
-
-
-def find_working_directory(log_dir: str) -> str:
-    """Return the directory to which ``log_dir`` is relative now, or "" if there is none."""
-    with suppress(OSError):
-        return "" if os.path.isabs(log_dir) else os.getcwd()
-    return ""

@@ -29,7 +29,7 @@ from cursus.console.shell import quote
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FileSystem, discard, set_permissions
 from cursus.storage.disk.free_space import FreeSpaceGuard
-from cursus.storage.disk.open_file import OpenFile, find_working_directory
+from cursus.storage.disk.open_file import BaseDirectory, OpenFile
 from cursus.storage.errors import reason
 
 _CHUNK_BYTES: Final = 4 << 20
@@ -61,14 +61,9 @@ class Rescuer:
         self.log_dir = log_dir
         self.manifest = manifest
         self.space = space
-        #: The directory to which a relative ``log_dir`` refers, or else "".
-        self.working_directory = find_working_directory(log_dir)
+        self.base_directory = BaseDirectory(log_dir)
         #: One copy is written at a time, so that all of them together respect the reserve.
         self.lock = Lock()
-
-    def has_left_working_directory(self) -> bool:
-        """Do the paths lead elsewhere now, because the program has changed its directory?"""
-        return find_working_directory(self.log_dir) != self.working_directory
 
 
 class Rescue:

@@ -120,7 +120,8 @@ def _means_the_same(key: str, first: Any, second: Any) -> bool:
     except ConfigError:  # an overridden value need not be usable
         return False
     if key in _PATHS and first and second:
-        first, second = os.path.realpath(first), os.path.realpath(second)
+        with suppress(OSError):  # at a reload, the working directory can have been removed
+            first, second = os.path.realpath(first), os.path.realpath(second)
     return bool(first == second)
 
 

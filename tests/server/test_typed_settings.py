@@ -148,6 +148,14 @@ def test_an_option_that_loses_is_named_with_every_source_in_its_way(tmp_path):
     assert not warnings({"log_dir": "copy"}, LOG_DIR="copy")
 
 
+def test_a_reload_needs_no_working_directory(tmp_path, monkeypatch):
+    (tmp_path / "run").mkdir()
+    monkeypatch.chdir(tmp_path / "run")
+    (tmp_path / "run").rmdir()
+    loaded = load({"log_dir": "../data"}, {"LOG_DIR": "../data"})
+    assert (loaded.config.log_dir, loaded.overridden_options) == ("../data", ())
+
+
 def test_an_empty_file_is_named(load_text):
     assert load_text("").warnings[0].endswith("the file has no settings")
 

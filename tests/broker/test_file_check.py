@@ -1,5 +1,6 @@
 """Another program deletes, moves or replaces the files of a running engine."""
 
+import io
 import os
 import re
 import shutil
@@ -19,6 +20,8 @@ from support.upkeep_help import (
     store,
 )
 
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
 from cursus.formats.record import Record
 from cursus.storage.disk.durable import Durable
 from cursus.storage.errors import StoreError
@@ -284,6 +287,42 @@ def test_the_brokers_own_work_raises_nothing(logs, caplog, monkeypatch, oddity):
         assert engine.upkeep.counts["compaction", "rewritten"]
     assert "another program" not in caplog.text
     assert_starts_clean(logs)
+
+
+class FileOfProgram(io.RawIOBase):
+    """It has only the methods of ``WritableFile``, and those of its base class."""
+
+    def __init__(self, file):
+        self.file, self.truncate, self.close = file, file.truncate, file.close
+
+    def __getattr__(self, name):
+        if name in {"path", "size", "durable", "append", "overwrite", "fsync"}:
+            return getattr(self.file, name)
+        raise AttributeError(name)
+
+
+class UnfinishedFile(FileOfProgram):
+    def fileno(self):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize("wrap", [FileOfProgram, UnfinishedFile])
+def test_a_file_whose_fileno_raises_is_recognised_by_its_size(logs, wrap):
+    class Files(Durable):
+        def create(self, path):
+            return wrap(super().create(path))
+
+        def open(self, path):
+            return wrap(super().open(path))
+
+    with BlockingRuntime.start(str(logs), machine=this_machine(Files())) as runtime:
+        assert runtime.diagnostics is None
+        prepare(runtime.storage)
+        (record,) = runtime.storage.partition("orders", 0).records()
+        assert record.payload == b"order-1"
+        (logs / LOG).unlink()
+        with pytest.raises(StoreError, match="another program"):
+            publish(runtime.storage, 2)
 
 
 def rename_it(run):

@@ -213,8 +213,11 @@ def keep_appended(file: WritableFile) -> None:
 
 def find_descriptor(file: WritableFile) -> int:
     """Return the descriptor of a file, or -1 if it is from a file system without descriptors."""
-    fileno = getattr(file, "fileno", None)
-    return -1 if fileno is None else int(fileno())
+    try:
+        return int(file.fileno())  # type: ignore[attr-defined]
+    # The method is optional, but a file can inherit one that only raises, as from ``io.IOBase``.
+    except (AttributeError, NotImplementedError, OSError, TypeError, ValueError):
+        return -1
 
 
 def set_permissions(

@@ -52,8 +52,9 @@ class BuildResult:
 
     ``changed`` lists files that changed while they were read. ``scanned`` is the number of bytes of
     logs that were scanned. ``full`` is the reason why an update became a full build, or empty.
-    ``kept`` is the new path of the old database, if that had objects of a user or commits that the
-    log directory has lost. ``notes`` tells a user what became of the old database.
+    ``kept`` is the new path of the old database, if that had a user's rows, the only copy of a view
+    or trigger, or commits that the log directory has lost. ``notes`` tells a user what became of
+    the old database.
     """
 
     path: str

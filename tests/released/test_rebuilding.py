@@ -37,6 +37,9 @@ def test_only_additions_and_lost_commits_keep_it(release, tmp_path):
     with closing(apsw.Connection(str(original), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
         table = "appends" if connection.pragma("user_version") < 12 else "mine"
     assert f"has your table {table}." in rebuild(f"create table {table} (a)").notes[0]
+    # Triggers have names of their own.
+    trigger = "create trigger files after delete on files begin select 1; end"
+    assert "has your trigger files." in rebuild(trigger).notes[0]
     shutil.rmtree(logs / "__consumer_offsets")
     with inspect_db.open(original) as old, inspect_db.open(rebuild().kept) as history:
         commits, payloads = "select * from offset_history", "select count(payload) from records"

@@ -1,8 +1,8 @@
 """Put a finished database in place, and first keep an old one that has what no build can restore.
 
 ================  ==============================================================================
-``NAME.kept-N``   The whole old file, if a user has added objects to it, or if it cannot be
-                  examined. No build replaces it.
+``NAME.kept-N``   The whole old file, if it has a user's table or column, or a view or trigger
+                  that no such file has yet, or if it cannot be examined. No build replaces it.
 ``NAME.history``  The old database without payloads, if it has commits that the log directory has
                   lost. The next such file replaces it, so that ``watch`` cannot fill the disk.
 ================  ==============================================================================
@@ -29,7 +29,7 @@ from cursus.console.terminal import format_quantity
 from inspect_db.db.database import is_database_file, read_only_uri, read_source_path
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult
 from inspect_db.load.publish import database_files as files
-from inspect_db.load.publish.additions import list_additions, read_objects
+from inspect_db.load.publish.additions import Addition, list_additions, read_objects
 from inspect_db.load.publish.history import (
     LostHistory,
     copy_without_payloads,
@@ -40,7 +40,7 @@ from inspect_db.load.publish.history import (
 #: ``ValueError`` is for rows or names that another program has changed.
 _UNREADABLE: Final = (apsw.Error, ValueError)
 _MAX_LISTED: Final = 10
-#: With this number of kept files, a script probably adds its objects after each build.
+#: With this number of kept files, a script probably adds a table after each build.
 _MANY_KEPT: Final = 3
 
 
@@ -95,11 +95,12 @@ class _OldDatabase:
         except _UNREADABLE as error:
             self._keep_whole(f"it cannot be checked for tables of your own ({error})")
             return
-        if additions:
+        has_only_copy = self._has_only_copy(additions)
+        if has_only_copy:
             self._keep_additions(additions, lost, has_payloads=payload_bytes > 0)
         elif any(lost):
             self._keep_history(connection, lost)
-        if is_open_in_wal_mode and not additions:
+        if is_open_in_wal_mode and not has_only_copy:
             self.notes.append(
                 "warning: another program has the old database open in WAL mode. Reopen the "
                 "database there, or what you write with that program can be lost without an error."
@@ -111,11 +112,42 @@ class _OldDatabase:
                 f"have them again, run `inspect-db build` with --payload-bytes {payload_bytes}."
             )
 
-    def _keep_whole(self, reason: str, *sentences: str) -> None:
-        files.link_database(self.path, f"{self.new_path}.old")
+    def _has_only_copy(self, additions: list[Addition]) -> bool:
+        """Would a user lose work with these additions? An index has no data of its own."""
+        if any(it.kind == "table" for it in additions):
+            return True
+        definitions = {it.sql for it in additions if it.kind != "index"}
+        if not definitions:
+            return False
+        for _, path in sorted(self._list_kept_files(), reverse=True):
+            definitions -= self._read_kept_definitions(path)
+            if not definitions:
+                return False
+        return True
+
+    def _list_kept_files(self) -> list[tuple[int, str]]:
+        """Return the number and path of each ``NAME.kept-N``."""
         folder, name = os.path.split(self.path)
         pattern = re.compile(rf"{re.escape(name)}\.kept-([0-9]+)")
-        numbers = [int(it[1]) for it in map(pattern.fullmatch, os.listdir(folder)) if it]
+        matches = map(pattern.fullmatch, os.listdir(folder))
+        return [(int(it[1]), os.path.join(folder, it[0])) for it in matches if it]
+
+    def _read_kept_definitions(self, path: str) -> set[str]:
+        """Return the statements that are safe in a kept file, or none if that is in doubt."""
+        with suppress(OSError, *_UNREADABLE):
+            # A link can lead to a file that is about to be replaced. After an interrupted build,
+            # the kept file is the old database itself, which is locked.
+            is_separate = not (os.path.islink(path) or os.path.samefile(path, self.path))
+            if is_separate and os.path.isfile(path):
+                # A read-only connection would leave the files of a write-ahead log behind.
+                with files.lock_database(path) as connection:
+                    return set(read_objects(connection).values())
+        return set()
+
+    def _keep_whole(self, reason: str, *sentences: str) -> None:
+        files.link_database(self.path, f"{self.new_path}.old")
+        name = os.path.basename(self.path)
+        numbers = [number for number, _ in self._list_kept_files()]
         self.kept = f"{self.path}.kept-{max(numbers, default=0) + 1}"
         files.move_database(f"{self.new_path}.old", self.kept)
         self.notes.append(
@@ -124,10 +156,14 @@ class _OldDatabase:
         if len(numbers) + 1 >= _MANY_KEPT:
             self.notes.append(
                 f"warning: there are {len(numbers) + 1} files {name}.kept-N, and no build removes "
-                "them. If a script adds its objects again after each build, let it pass --force."
+                "them. If a script adds tables, columns or different views after each build, let "
+                "it use a file of its own, or discard them with --force."
             )
 
-    def _keep_additions(self, names: list[str], lost: LostHistory, *, has_payloads: bool) -> None:
+    def _keep_additions(
+        self, additions: list[Addition], lost: LostHistory, *, has_payloads: bool
+    ) -> None:
+        names = [it.description for it in additions if it.kind != "index"]
         is_short = len(names) <= _MAX_LISTED
         listed = join_with_and(names) if is_short else join_first(names, limit=_MAX_LISTED)
         contents = ["its payloads"] if has_payloads else []
@@ -180,7 +216,7 @@ class _OldDatabase:
                 break
             with suppress(*_UNREADABLE):
                 connection = self.locks.enter_context(files.lock_database(path))
-                if not list_additions(connection):
+                if not self._has_only_copy(list_additions(connection)):
                     return path, str(connection.execute("select built_at from build").get)
         return path, ""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -32,6 +32,18 @@ _ADDED_IN: Final = {
 }
 
 
+class Addition(NamedTuple):
+    """An object that a user has added or changed. For a column, that object is its table.
+
+    ``description`` is for messages, for example ``table deploys`` or ``column topics.owner``.
+    """
+
+    kind: str
+    name: str
+    sql: str
+    description: str
+
+
 def read_objects(connection: apsw.Connection, schema: str = "main") -> dict[tuple[str, str], str]:
     """The statement that created each object, by its type and name."""
     rows = connection.execute(
@@ -40,24 +52,32 @@ def read_objects(connection: apsw.Connection, schema: str = "main") -> dict[tupl
     return {(str(kind), str(name)): str(sql) for kind, name, sql in rows}
 
 
-def list_additions(connection: apsw.Connection) -> list[str]:
-    """Describe each addition to a database of any release, for example as ``table deploys``."""
+def list_additions(connection: apsw.Connection) -> list[Addition]:
+    """List the additions to a database of any release."""
     version = connection.pragma("user_version")
     later = {name for since, it in _ADDED_IN.items() if since > version for name in it.split()}
     additions = []
     with empty_database() as empty:
-        ours = {name: sql for (_, name), sql in read_objects(empty).items() if name not in later}
+        # A trigger can have the name of a table, but the other kinds share their names.
+        ours = {
+            (kind == "trigger", name): sql
+            for (kind, name), sql in read_objects(empty).items()
+            if name not in later
+        }
         for (kind, name), sql in read_objects(connection).items():
-            if name in _WITHDRAWN.get(version, ()) or sql == ours.get(name):
+            our_sql = ours.get((kind == "trigger", name))
+            if name in _WITHDRAWN.get(version, ()) or sql == our_sql:
                 continue
-            if name not in ours:
-                additions.append(f"{kind} {name}")
+            if our_sql is None:
+                additions.append(Addition(kind, name, sql, f"{kind} {name}"))
             elif kind == "table" and (
                 columns := _read_columns(connection, name) - _read_columns(empty, name)
             ):
-                additions += [f"column {name}.{column}" for column in sorted(columns)]
+                additions += [
+                    Addition(kind, name, sql, f"column {name}.{it}") for it in sorted(columns)
+                ]
             elif _had_current_definitions(connection):
-                additions.append(f"version of the {kind} {name}")
+                additions.append(Addition(kind, name, sql, f"version of the {kind} {name}"))
     return additions
 
 

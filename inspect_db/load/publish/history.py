@@ -14,8 +14,10 @@ import apsw
 from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.database import SCHEMA_VERSION, read_only_uri
+from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
 from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.sql.lexer import quote_name
 
 #: The position in each file from which the new build has read other bytes. Comparing only the
 #: records from there keeps an update independent of the length of the history. Reports have no
@@ -130,6 +132,11 @@ def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> N
             backup.step()
         set_bulk_load_pragmas(draft)  # the original may have brought a write-ahead log
         draft.set_progress_handler(lambda: False, 100_000)  # lets Python react to Ctrl-C
+        # A user's trigger could prevent the changes below, and an index can need functions that
+        # only its program has. The caller has made sure that a kept file has each trigger.
+        for it in list_additions(draft):
+            if it.kind in {"index", "trigger"}:
+                draft.execute(f"drop {it.kind} {quote_name(it.name)}")
         listed = draft.execute("select name from sqlite_schema where type = 'table'")
         tables = {str(name) for (name,) in listed}
         if not with_records:

@@ -23,6 +23,10 @@ from inspect_db.load.watch import watch
 
 NOTES = "create table notes as select 'refund ride 7' as note"
 NOTE = [("refund ride 7",)]
+INDEX = "create index mine on files (size)"
+VIEW = "create view late as select 1"
+OTHER_VIEW = "create view late as select 2"
+TRIGGER = "create trigger guard before update on build begin select raise(abort, 'no'); end"
 
 
 def sql(path, statement):
@@ -54,6 +58,12 @@ class Store(World):
     def build(self, **options):
         return inspect_db.build(self.directory, self.database, **options)
 
+    def add_and_build(self, *statements, **options):
+        """Return the suffix of the file that the build has kept, or ""."""
+        for statement in statements:
+            sql(self.database, statement)
+        return self.build(**options).kept.removeprefix(f"{self.database}.")
+
     def list_files(self):
         return sorted(os.listdir(self.database.parent))
 
@@ -72,7 +82,6 @@ def store(tmp_path):
     [
         ("alter table topics add owner text", "column topics.owner"),
         ("create view late as select 1", "view late"),
-        ("create index mine on files (size)", "index mine"),
         ("create table sqlitex (a)", "table sqlitex"),
         ("create trigger files after delete on files begin select 1; end", "trigger files"),
         ("create virtual table found using fts5(a)", "table found, "),
@@ -125,6 +134,85 @@ def test_no_file_with_additions_is_replaced(store):
     notes = [sql(store.database.with_name(name), "select * from notes") for name in names]
     assert notes == [[(1,)], [(2,)], [(3,)], [(4,)]]
     assert store.list_files() == sorted(["a.db", *names, "a.db.history-next-1"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "nights",
+    [
+        [([INDEX], "")],
+        [([VIEW, TRIGGER, INDEX], "kept-1"), ([TRIGGER, VIEW, INDEX], ""), ([VIEW], "")],
+        [([VIEW], "kept-1"), ([OTHER_VIEW], "kept-2"), ([VIEW], ""), ([OTHER_VIEW], "")],
+        [([VIEW], "kept-1"), ([VIEW, TRIGGER], "kept-2")],
+        [([VIEW, NOTES], "kept-1"), ([VIEW, NOTES], "kept-2"), ([VIEW], "")],
+        [(["alter table topics add owner text"], f"kept-{number}") for number in (1, 2)],
+    ],
+    ids=["index", "same", "alternating", "one more", "table", "column"],
+)
+def test_only_rows_and_new_definitions_keep_a_file(store, nights):
+    kept = [store.add_and_build(*statements, update=True) for statements, _ in nights]
+    assert kept == [suffix for _, suffix in nights]
+    assert store.list_files() == ["a.db", *(f"a.db.{suffix}" for suffix in kept if suffix)]
+
+
+def link_to_database(kept):
+    kept.unlink()
+    kept.symlink_to("a.db")
+
+
+@pytest.mark.slow
+@pytest.mark.sample(every=2)
+@pytest.mark.parametrize(
+    ("accident", "suffix"),
+    [
+        (os.unlink, "kept-1"),
+        (lambda kept: sql(kept, "drop view late"), "kept-2"),
+        (lambda kept: os.truncate(kept, 5000), "kept-2"),
+        (lambda kept: kept.write_text("no database"), "kept-2"),
+        (link_to_database, "kept-2"),
+    ],
+    ids=["deleted", "changed", "truncated", "overwritten", "link"],
+)
+def test_a_view_is_kept_again_if_its_copy_is_gone(store, accident, suffix):
+    store.add_and_build(VIEW)
+    accident(store.database.with_name("a.db.kept-1"))
+    assert store.add_and_build(VIEW) == suffix
+    assert sql(f"{store.database}.{suffix}", "select * from late") == [(1,)]
+
+
+@pytest.mark.slow
+def test_a_kept_file_that_is_consulted_stays_as_it_is(store):
+    store.add_and_build("pragma journal_mode = wal", VIEW)
+    kept = store.database.with_name("a.db.kept-1")
+    before = kept.read_bytes(), kept.stat().st_mtime_ns
+    assert store.add_and_build("pragma journal_mode = wal", VIEW) == ""
+    assert (kept.read_bytes(), kept.stat().st_mtime_ns) == before
+    assert store.list_files() == ["a.db", "a.db.kept-1"]
+
+
+@pytest.mark.slow
+def test_a_history_is_replaced_unless_it_has_the_only_copy_of_a_view(store):
+    def lose_commits(*statements):
+        store.compact_offsets()
+        store.commit(12)
+        return store.add_and_build(*statements)
+
+    assert store.add_and_build(VIEW) == "kept-1"
+    assert [lose_commits(VIEW, INDEX), lose_commits(VIEW, INDEX)] == ["history", "history"]
+    store.database.with_name("a.db.kept-1").unlink()
+    assert lose_commits() == "history-next-1"
+    assert sql(store.history, "select * from late") == [(1,)]
+
+
+@pytest.mark.slow
+def test_no_trigger_or_index_hinders_the_removal_of_payloads(store):
+    store.add_and_build(TRIGGER, payload_bytes=99)
+    with closing(sqlite3.connect(store.database)) as connection:
+        connection.create_function("decode", 1, repr, deterministic=True)
+        connection.execute('create index "by text" on _record_rows (decode(payload))')
+    store.compact_offsets()
+    assert store.add_and_build(TRIGGER) == "history"
+    assert sql(store.history, "select count(payload) from records") == [(0,)]
 
 
 @pytest.mark.slow

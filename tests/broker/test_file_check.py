@@ -20,6 +20,7 @@ from support.upkeep_help import (
     store,
 )
 
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats.record import Record
@@ -213,6 +214,19 @@ def test_a_clean_bootstrap_stays_clean(logs, engine, has_new_broker):
     engine.after(MINUTE)
     engine.runtime.close()
     assert {path: path.stat().st_mtime_ns for path in logs.rglob("*")} == before
+
+
+def test_no_copy_stays_in_a_directory_that_is_emptied_meanwhile(logs, engine):
+    def remove_manifest(operation):
+        if operation.kind == "fsync" and operation.path.endswith(".rescued.tmp"):
+            (logs / layout.MANIFEST).unlink(missing_ok=True)
+
+    engine.world.before = remove_manifest
+    (logs / LOG).unlink()
+    with pytest.raises(StoreError):
+        publish(engine.storage, 2)
+    assert not (logs / layout.MANIFEST).exists()
+    assert list_rescued(logs) == {}
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])

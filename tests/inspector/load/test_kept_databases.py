@@ -15,6 +15,7 @@ import pytest
 from support.topic_epochs import World
 
 import inspect_db
+from cursus import layout
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.load import BuildError, BuildOptions
@@ -137,6 +138,16 @@ def test_no_file_with_additions_is_replaced(store):
 
 
 @pytest.mark.slow
+def test_a_kept_file_survives_after_an_earlier_one_was_deleted(store):
+    for text in ("first", "second"):
+        store.add_and_build(f"create table notes as select '{text}'")
+    store.database.with_name("a.db.kept-1").unlink()
+    store.add_and_build("create table notes as select 'third'")
+    assert sql(f"{store.database}.kept-2", "select * from notes") == [("second",)]
+    assert sql(f"{store.database}.kept-3", "select * from notes") == [("third",)]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "nights",
     [
@@ -213,6 +224,30 @@ def test_no_trigger_or_index_hinders_the_removal_of_payloads(store):
     store.compact_offsets()
     assert store.add_and_build(TRIGGER) == "history"
     assert sql(store.history, "select count(payload) from records") == [(0,)]
+
+
+@pytest.mark.slow
+def test_the_history_of_another_log_directory_is_not_replaced(store, tmp_path):
+    store.compact_offsets()
+    store.build()
+    before = store.history.read_bytes()
+    (tmp_path / "west").mkdir()
+    with closing(Store(tmp_path / "west")) as west:
+        west.database = store.database
+        west.build(force=True)
+        west.compact_offsets()
+        assert west.add_and_build() == "history-next-1"
+    assert store.history.read_bytes() == before
+
+
+@pytest.mark.slow
+def test_commits_that_are_only_in_a_deleted_segment_are_kept_as_history(store):
+    """The next build would not count them, so this is the last chance to keep them."""
+    store.close()
+    store.build()
+    for path in list(store.directory.glob("__consumer_offsets/*.log")):
+        path.rename(layout.deleted_file_name(str(path)))
+    assert store.add_and_build() == "history"
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ NIGHT = "cursus backup --log-dir logs --series series --config cursus.json"
 PAGE = (ROOT / "docs/rare-repairs.md").read_text()
 SECTION = PAGE.partition("## The disk and its backups are lost")[2].partition("\n## ")[0]
 LIST_COPIES, LIST_BACKUPS, RESTORE, START = re.findall(r"(?:\n    .*)+", SECTION)
+SETUP = [it for it in guide.find_block("Copy the backups elsewhere", "init") if it[0] == "("]
 LOG_IN = "set -a; . /etc/cursus-copy.env"
 PATHS = {
     "/var/lib/cursus": "logs",
@@ -39,7 +40,10 @@ def follow(server, *commands, allowed=(0,)):
 
 
 def run_unit(server, allowed=(0,)):
-    unit = UNIT.read_text().replace("%%", "%").replace("WorkingDirectory=", "ExecStart=cd ")
+    unit = UNIT.read_text().replace("%%", "%")
+    # Unlike a shell, systemd does not set PWD.
+    unit = re.sub("WorkingDirectory=(.*)", r"ExecStart=cd \1; unset PWD", unit)
+    unit = unit.replace("\nEnvironment=", "\nExecStart=export ")
     follow(server, LOG_IN, *re.findall("ExecStart=(.*)", unit), allowed=allowed)
 
 
@@ -52,13 +56,37 @@ def test_systemd_accepts_the_unit():
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+def create_repository(server):
+    server.environment = {
+        key: value for key, value in server.environment.items() if not key.startswith("RESTIC_")
+    }
+    server.environment["RESTIC_CACHE_DIR"] = f"{server.work}/cache"
+    follow(server, 'repository="$PWD/other disk"', *SETUP)
+
+
+@pytest.mark.slow
+def test_the_step_of_the_upgrade_forgets_only_old_copies_behind_a_link(site):  # noqa: F811
+    site.run("mkdir large foreign; ln -s large series; touch large/a foreign/b")
+    create_repository(site)
+    follow(
+        site,
+        LOG_IN,
+        "restic backup foreign --time '2020-01-01 03:00:00'",
+        "(cd large; restic backup . --time '2020-01-02 03:00:00')",
+        "(cd series; restic backup . --time '2020-01-10 03:00:00')",
+    )
+    page = (ROOT / "docs/upgrading.md").read_text()
+    follow(site, *(it for it in re.findall(r"(?:\n    .*)+", page) if "restic forget" in it))
+    snapshots = json.loads(follow(site, LOG_IN, "restic snapshots --json"))
+    assert [it["time"][:10] for it in snapshots] == ["2020-01-01", "2020-01-10"]
+
+
 @pytest.mark.slow
 def test_a_broker_comes_back_from_the_repository(site):  # noqa: F811
-    site.environment = {k: v for k, v in site.environment.items() if not k.startswith("RESTIC_")}
-    site.environment |= {"RESTIC_CACHE_DIR": f"{site.work}/cache", "work": f"{site.work}/my work"}
-    setup = [it for it in guide.find_block("Copy the backups elsewhere", "init") if it[0] == "("]
-    follow(site, 'mkdir series; repository="$PWD/other disk"', *setup)
-    follow(site, "repository=other", *setup, allowed=(1, 2))  # this must keep the password
+    site.run("mkdir large; ln -s large series")
+    site.environment["work"] = f"{site.work}/my work"
+    create_repository(site)
+    follow(site, "repository=other", *SETUP, allowed=(1, 2))  # this must keep the password
     run_unit(site, allowed=(2,))  # the volume is empty
     old_copy = "restic backup . --host replaced --time '2020-01-01 03:00:00'"
     follow(site, LOG_IN, "cd series; echo private > deleted", old_copy, "rm deleted")

@@ -8,9 +8,11 @@ The stages build on each other, in the order of :data:`STAGES`.
 4. The command in the service's log runs in a repair shell, and so do the steps that it prints. The
    broker must then serve all that it had acknowledged, with the original payload.
 5. Root begins a new series, and the next night must be good.
-6. restic copies each night. The log directory and its backups are lost, and are then restored.
+6. restic copies each night, omits what killed runs have left, and forgets an old snapshot.
+7. The log directory and its backups are lost, and are then restored.
 
-After each backup, the broker must export its result from inside the unit's sandbox.
+After each backup, the broker must export its result from inside the unit's sandbox. The folder of
+the backups is a symbolic link, as if it were on a larger disk.
 """
 
 import json
@@ -25,6 +27,7 @@ from campaigns.server.states import list_loss_codes
 from cursus import layout
 
 _BACKUPS = "/var/backups/cursus"
+_LOG_IN = "set -a; HOME=/root; . /etc/cursus-copy.env"
 _REPAIR = "Repair the log directory"
 _FAILURES = "Learn of a failed backup"
 
@@ -34,6 +37,7 @@ def start_the_broker(guest: Guest) -> None:
     setting = re.sub(r"\d+", "1", guide.find_span("Nightly backups", "KEEP_BACKUPS="))
     override = "/etc/systemd/system/cursus-backup.service.d/override.conf"
     guest.append_text(override, f"[Service]\n{setting}")
+    guest.run("mkdir -p /srv/large/backups", f"ln -s /srv/large/backups {_BACKUPS}")
     guest.install_units()
     guest.run("systemctl is-active cursus-backup.timer")
 
@@ -113,9 +117,24 @@ def copy_the_backups(guest: Guest) -> None:
     guest.run("systemctl is-failed cursus-copy.service", allowed=(1,))
 
 
+def forget_an_old_snapshot(guest: Guest) -> None:
+    """The unit makes the old snapshot itself, so that it has the path that restic sees there."""
+    before = {it["id"] for it in _list_snapshots(guest)}
+    leftovers = f"{_BACKUPS}/.cursus-backup-killed {_BACKUPS}/being-deleted"
+    guest.run("systemctl stop cursus-backup.timer")  # the jump of the clock would start a night
+    guest.run(f"mkdir {leftovers}", "date -s '30 days ago'")
+    guest.run("systemctl start cursus-copy.service", "date -s '30 days'")
+    guest.run("systemctl start cursus-copy.service", f"rmdir {leftovers}")
+    snapshots = _list_snapshots(guest)
+    assert len(snapshots) == len(before) + 1, f"the repository has {snapshots}"
+    assert before < {it["id"] for it in snapshots}, "a recent snapshot was forgotten"
+    listing = guest.run(_LOG_IN, "restic ls latest /")
+    assert not re.search("killed|being-deleted", listing), f"the snapshot has {listing}"
+
+
 def restore_from_the_copy(guest: Guest) -> None:
     (name,) = _list_backups(guest)
-    guest.run("systemctl stop cursus", f"find {LOG_DIR} {_BACKUPS} -mindepth 1 -delete")
+    guest.run("systemctl stop cursus", f"find {LOG_DIR} {_BACKUPS}/ -mindepth 1 -delete")
     variables = (
         f"export HOME=/root PATH=/opt/cursus/bin:$PATH snapshot=latest name={name} work=/srv/work"
     )
@@ -135,6 +154,7 @@ STAGES = (
     begin_a_new_series,
     pass_another_night,
     copy_the_backups,
+    forget_an_old_snapshot,
     restore_from_the_copy,
 )
 
@@ -155,6 +175,10 @@ def _pass_night(guest: Guest) -> None:
 
 def _list_backups(guest: Guest, folder: str = _BACKUPS) -> list[str]:
     return re.findall(r"(?m)^[\d-]+T\d+Z.*", guest.run(f"ls {folder}"))
+
+
+def _list_snapshots(guest: Guest) -> list[dict]:
+    return json.loads(guest.run(_LOG_IN, "restic snapshots --json"))
 
 
 def _require_result(guest: Guest, result: str) -> None:

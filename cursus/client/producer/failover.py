@@ -8,7 +8,8 @@ On a slow link, a copy would take half of the bandwidth, and both attempts could
 The socket cannot show whether bytes still move, because the kernel, a tunnel or a proxy may have
 buffered the whole batch. So the new connection first carries a *sample*, a padded read request with
 a fortieth of the size. If that takes 0.5 seconds, the batch needs up to 20 seconds, and the copy
-waits that long.
+waits that long. A link that is faster for the first bytes of a connection defeats this estimate;
+docs/client-reference.md, "Producers", gives the cost.
 
 Source: docs/spec/wire-v2.md, section 8.2.
 """

@@ -290,8 +290,8 @@ Prometheus first sees this metric of the `instance`. A folder that does not exis
 and does not raise `CursusBackupFolderUnreadable`. A run cannot record its failure in a folder that
 is read-only or not mounted, so only `CursusBackupOverdue` reports that.
 
-**If your applications use short-lived topics, `CursusTopicRemoved` never ends**, because every night
-finds a deleted topic. The metric does not name the topics, so you cannot exempt only some. To
+**If your applications use short-lived topics, `CursusTopicRemoved` never ends**, because every
+night finds a deleted topic. The metric does not name the topics, so you cannot exempt only some. To
 silence the alert, delete its rule from your copy of `alerts.yml`. To silence it for one broker, add
 a matcher to the metric in that rule, as in `cursus_backup_removed_topics{instance!="jobs:9100"}`.
 The output of each good run still names the deleted topics.

@@ -378,6 +378,25 @@ def test_the_reasons_beside_a_running_broker_mention_no_crash(nights, shop):
     assert "crash" not in nights.output
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_false_alarm", [True, pytest.param(False, marks=full_size)])
+def test_the_guide_for_upgrades_tells_a_false_alarm_from_damage(nights, shop, is_false_alarm):
+    nights.run()
+    shop.work() if is_false_alarm else shop.remove("rides", 0)
+    nights.run()
+    good, suspect = (nights.folder / expand(name) for name in ("1", "2.suspect"))
+    if is_false_alarm:
+        (nights.folder / expand("2")).rename(suspect)
+    Path("broker.yaml").write_text(f"log_dir: {shop.log_dir}\n")
+    page = (Path(__file__).parents[3] / "docs" / "upgrading.md").read_text("utf-8")
+    (command,) = re.findall(r'inspect-db verdict "\$\{suspect.*', page)
+    for name, path in {"suspect": suspect, "good": good, "config": "broker.yaml"}.items():
+        command = command.replace(f"${{{name}:?}}", str(path))
+    assert run_printed(command).startswith("STARTS CLEAN") == is_false_alarm
+    assert nights.run() == "suspect"
+    assert [nights.run(new_series=True), nights.run()] == ["good", "good"]
+
+
 # -- a backup that is damaged later ------------------------------------------------------
 
 

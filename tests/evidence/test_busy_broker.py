@@ -140,6 +140,7 @@ def test_the_listing_catches_up_with_a_change_after_a_topic_was_read(change, log
     assert present.items() <= listed.items()
 
 
+@pytest.mark.slow
 def test_a_conflict_that_is_another_at_each_look_is_no_loss(logs, storage, monkeypatch):
     monkeypatch.setattr(listing, "RETRY_SECONDS", -1)  # the listing never catches up
     with during_each_listing(logs / layout.INTERNAL_TOPIC, Worker(storage).work):
@@ -182,6 +183,18 @@ def test_a_sign_of_loss_gets_a_second_look(logs, storage):
     ):
         patch.setattr(listing._Walk, "catch_up", lambda _, __, it: it.outdated.clear())
         assert summarize(verdict_document(logs)) == ("starts_clean", False, set())
+
+
+def test_a_directory_is_not_older_than_its_files(logs, storage):
+    """In the archive of a case, that would prove that the files come from different moments."""
+    os.utime(logs / "bills", (0, 0))
+    with (
+        during_each_listing(
+            logs / layout.INTERNAL_TOPIC, lambda: (publish(storage), storage.checkpoint())
+        ),
+        LogDirectory.at(str(logs)) as evidence,
+    ):
+        assert evidence.get("bills").mtime_ns >= evidence.get("bills/partition_0.hwm").mtime_ns
 
 
 def test_descriptors_of_a_repeated_listing_return_to_the_budget(logs, storage, monkeypatch):

@@ -246,6 +246,9 @@ class _Walk:
                 inner = (*parts, entry.path.removeprefix(prefix))
                 if len(inner) < MAX_DEPTH:
                     listing.add(self._list_directory(fd, inner))
+                    # In a copy, a directory that is older than its files looks like a race.
+                    if status := _stat_again(fd, entry, inner[-1]):
+                        entry = _make_entry(entry.path, entry, status)
                 else:
                     text = f"directory at depth {MAX_DEPTH}; not examined further"
                     listing.findings.append(finding("unknown_file", entry.path, message=text))
@@ -301,10 +304,10 @@ def _reading_order(entry: Entry) -> int:
     return 2 if entry.kind is FileKind.SEGMENT_LOG else 1
 
 
-def _stat_again(log_dir: int, entry: Entry) -> os.stat_result | None:
-    """Return the present status of a listed file, or ``None`` if it was removed or replaced."""
+def _stat_again(directory: int, entry: Entry, path: str) -> os.stat_result | None:
+    """Return the present status of the ``entry`` at ``path``, unless it was removed or replaced."""
     try:
-        status = status_of(entry.path, dir_fd=log_dir)
+        status = status_of(path, dir_fd=directory)
     except OSError:
         return None
     return status if (status.st_dev, status.st_ino) == (entry.dev, entry.ino) else None
@@ -314,7 +317,7 @@ def _has_changed(log_dir: int, entry: Entry | None) -> bool:
     """Was a listed file replaced, or has it another size?"""
     if entry is None:
         return False
-    status = _stat_again(log_dir, entry)
+    status = _stat_again(log_dir, entry, entry.path)
     return status is None or status.st_size != entry.size
 
 
@@ -340,7 +343,7 @@ def _update_sizes(log_dir: int, listing: Listing) -> set[str]:
     sizes, is_quiet = _measure_between_writes(held, listing.held_fds)
     outdated = set() if is_quiet else {layout.JOURNAL}
     for entry in entries:
-        if (status := _stat_again(log_dir, entry)) is None:
+        if (status := _stat_again(log_dir, entry, entry.path)) is None:
             outdated.add(entry.path.partition("/")[0])
         elif (size := sizes.get(entry.path, status.st_size)) != entry.size:
             listing.entries[entry.path] = replace(_make_entry(entry.path, entry, status), size=size)

@@ -371,10 +371,13 @@ def test_a_deleted_file_that_only_the_broker_has_open_fails_the_night(nights, sh
 
 @pytest.mark.slow
 def test_the_reasons_beside_a_running_broker_mention_no_crash(nights, shop):
+    nights.run()
     (shop.log_dir / "carts" / "partition_0.hwm").write_bytes(encode_hwm(1))
     shop.change(b"ride 1-1", b"ride 9-1")
+    shop.cut("rides")
     nights.options["make_backup"] = lambda *paths: replace(back_up(*paths), running=True)
     assert nights.run() == "suspect"
+    assert "changed on disk" in nights.output
     assert "crash" not in nights.output
 
 

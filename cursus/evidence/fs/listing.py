@@ -253,15 +253,20 @@ class _Walk:
                     text = f"directory at depth {MAX_DEPTH}; not examined further"
                     listing.findings.append(finding("unknown_file", entry.path, message=text))
             elif self.free_slots and entry.type == "file":
-                entry = self._hold_open(fd, entry, prefix, listing)
+                try:
+                    entry = self._hold_open(fd, entry, prefix, listing)
+                except FileNotFoundError:
+                    continue  # removed after it was listed; the next listing will show this
             listing.entries[entry.path] = entry
             children.append(entry)
         return listing
 
     def _hold_open(self, directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
-        """Open a file and keep it open. Return its entry."""
+        """Open a file and keep it open. Return its entry. Raises ``FileNotFoundError``."""
         try:
             fd = open_preserving_atime(entry.path.removeprefix(prefix), FILE_FLAGS, directory)
+        except FileNotFoundError:
+            raise
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:
                 self.free_slots = 0

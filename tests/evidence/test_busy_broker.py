@@ -197,6 +197,20 @@ def test_a_directory_is_not_older_than_its_files(logs, storage):
         assert evidence.get("bills").mtime_ns >= evidence.get("bills/partition_0.hwm").mtime_ns
 
 
+def test_a_checkpoint_that_is_renamed_before_it_is_opened_is_not_listed(logs, storage, monkeypatch):
+    (temporary := logs / "bills/partition_0.hwm.tmp").touch()
+    open_file = listing.open_preserving_atime
+
+    def open_too_late(name, *arguments):
+        if name == temporary.name:
+            temporary.unlink()
+        return open_file(name, *arguments)
+
+    monkeypatch.setattr(listing, "open_preserving_atime", open_too_late)
+    with LogDirectory.at(str(logs)) as evidence:
+        assert evidence.get("bills/partition_0.hwm.tmp") is None
+
+
 def test_descriptors_of_a_repeated_listing_return_to_the_budget(logs, storage, monkeypatch):
     files = [it for it in logs.rglob("*") if it.is_file()]
     monkeypatch.setattr(listing, "_count_free_slots", lambda: len(files) + 5)
@@ -242,12 +256,16 @@ def test_a_case_warns_of_a_loss_that_only_its_copy_shows(logs, storage, capsys):
 
 
 @pytest.mark.slow
-def test_a_salvage_cites_no_index_entry_that_is_newer_than_the_listing(logs, storage, monkeypatch):
+def test_a_salvage_cites_no_loss_because_of_newer_writes(logs, storage, monkeypatch, capsys):
+    Worker(storage).commit()
     publish(storage)
     after_each_listing(monkeypatch, lambda: publish(storage))
     run(["salvage", str(logs), "-o", str(logs.parent / "saved")])
     (saved,) = json.loads((logs.parent / "saved/salvage.json").read_text())["partitions"]
     assert saved["problems"] == ["a broker is using the directory and can add records at any time"]
+    messages = " ".join(capsys.readouterr().err.split())
+    assert "No loss was detected, but the running broker" in messages
+    assert "lost records" not in messages
 
 
 def test_a_bootstrap_plan_does_not_call_a_deleted_topic_read_only(logs, storage, monkeypatch):
@@ -258,9 +276,12 @@ def test_a_bootstrap_plan_does_not_call_a_deleted_topic_read_only(logs, storage,
 
 @pytest.mark.slow
 def test_the_overview_calls_no_running_work_interrupted(logs, storage):
+    Worker(storage).commit()
+    os.truncate(logs / layout.JOURNAL, (logs / layout.JOURNAL).read_bytes().rindex(b"committed"))
     (logs / layout.compacting_file_name(LOG)).touch()
     (logs / "bills/partition_0.hwm.tmp").touch()
     inspect_db.build(logs, database := logs.parent / "a.db")
     page = Site({"a": database}).page("/-/cursus/a")
     assert "A compaction has not finished" in page
     assert "interrupted" not in page
+    assert "it may have finished these a moment later" in page

@@ -274,6 +274,14 @@ def test_a_bootstrap_plan_does_not_call_a_deleted_topic_read_only(logs, storage,
     assert dangers == ("a broker is using the directory; stop it first",)
 
 
+def test_a_compaction_was_interrupted_if_no_broker_runs(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("bills", {"partitions": 1})
+    (logs / layout.compacting_file_name(LOG)).touch()
+    messages = [it["message"] for it in verdict_document(logs)["findings"]]
+    assert "An interrupted compaction left a temporary file." in messages
+
+
 @pytest.mark.slow
 def test_the_overview_calls_no_running_work_interrupted(logs, storage):
     Worker(storage).commit()

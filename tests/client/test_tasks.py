@@ -113,9 +113,13 @@ def test_a_blocked_event_loop_is_named(tmp_path: Path, caplog: pytest.LogCapture
         async with Client(f"127.0.0.1:{broker.port}") as client:
             await client.create_topic("t", 1)
             async with Consumer(client, "t", group="g", heartbeat=0.05):
-                await asyncio.sleep(0.01)
-                time.sleep(2.5)
-                await asyncio.sleep(0.1)
+                # Only a block between two heartbeats shows. Under load, one may be in flight.
+                for _ in range(5):
+                    await asyncio.sleep(0.01)
+                    time.sleep(2.5)
+                    await asyncio.sleep(0.1)
+                    if caplog.text:
+                        break
 
     with RunningBroker(tmp_path / "logs") as broker, caplog.at_level(logging.WARNING):
         run(main())

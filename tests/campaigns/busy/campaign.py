@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -30,7 +31,7 @@ from cursus.client.sync import Client, Producer
 CONFLICT = "journal contradicts a marker"
 ACCIDENTS = (*damage.UNDER_LOAD, CONFLICT)
 #: Some topics have no retention, so every command would get slower and slower.
-RUNS_PER_BROKER = 60
+RUNS_PER_BROKER = 40
 
 
 @contextmanager
@@ -49,17 +50,24 @@ def start_broker(site):
         yield broker
 
 
-def run_beside_healthy_broker(site, seed, order):
+def run_beside_healthy_broker(site, seed, order, at_once):
     """Yield the name of each command, and the ``Alarm`` that it has raised, if any."""
     commands = {"verdict": readers.run_verdict, "night": readers.run_night, **readers.OTHERS}
+
+    def run_command(name):
+        count_work()
+        with site.reserving_output() as own_site:
+            return name, catch_alarm(commands[name], own_site)
+
     with start_broker(site) as broker, load.running_load(broker.address, seed) as count_work:
         began = time.monotonic()
         time.sleep(3)
         site.run(f"cursus backup --log-dir data -o {site.reference}")
-        for name in order:
-            count_work()
-            yield name, catch_alarm(commands[name], site)
-            site.remove_output()
+        with ThreadPoolExecutor(at_once) as pool:
+            try:
+                yield from pool.map(run_command, order)
+            finally:
+                site.closed.set()
         files = sum(1 for _ in site.log_dir.rglob("*"))
         seconds = time.monotonic() - began
         rates = (f"{count / seconds:.1f} {name}" for name, count in count_work().items())
@@ -101,7 +109,7 @@ def run_campaign(folder, options):
     for first in range(0, len(order), RUNS_PER_BROKER):
         site = Site(folder / "healthy", options.programs)
         names = order[first : first + RUNS_PER_BROKER]
-        yield from run_beside_healthy_broker(site, options.seed + first, names)
+        yield from run_beside_healthy_broker(site, options.seed + first, names, options.at_once)
         shutil.rmtree(site.root)
     for number in range(options.accidents):
         for name in (it for it in ACCIDENTS if it in (options.only or ACCIDENTS)):
@@ -118,6 +126,8 @@ def main(argv=None):
     parser.add_argument("--accidents", type=int, default=5, help="of each kind; default: 5")
     names = ("verdict", "night", *readers.OTHERS, *ACCIDENTS)
     parser.add_argument("--only", action="append", choices=names, metavar="NAME")
+    # The load costs a core for as long as it runs, and its directory grows.
+    parser.add_argument("--at-once", type=int, default=8, help="commands; default: 8")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--programs",

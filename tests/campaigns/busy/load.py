@@ -1,6 +1,7 @@
 """The applications of a broker with 150 partitions, each in a thread of its own."""
 
 import random
+import sys
 import threading
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -140,10 +141,12 @@ def running_load(address, seed, *, may_fail=False):
         with Client(address, timeout=120) as client:
             work(_Application(client, f"{work.__name__}-{number}", seed, stop, counts))
 
-    with ThreadPoolExecutor(len(_APPLICATIONS)) as pool:
-        futures = [pool.submit(run, *item) for item in enumerate(_APPLICATIONS)]
-        try:
-            yield count_work
-        finally:
-            stop.set()
+    pool = ThreadPoolExecutor(len(_APPLICATIONS))
+    futures = [pool.submit(run, *item) for item in enumerate(_APPLICATIONS)]
+    try:
+        yield count_work
+    finally:
+        stop.set()
+        # Ctrl-C also stops the broker, and the applications would wait for its return.
+        pool.shutdown(wait=not isinstance(sys.exception(), KeyboardInterrupt))
     count_work()

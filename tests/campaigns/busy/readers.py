@@ -3,12 +3,17 @@
 The commands run in the folder of a :class:`Site`, which has the log directory ``data``.
 """
 
+import copy
 import json
 import shlex
 import shutil
 import signal
 import subprocess
+import tempfile
+import threading
 import urllib.request
+from contextlib import contextmanager
+from pathlib import Path
 
 from server.running import accepts_clients, free_port, wait_for
 
@@ -34,11 +39,16 @@ class Site:
 
     def __init__(self, root, programs):
         self.root, self.programs, self.log_dir = root, programs, root / "data"
+        #: Commands run side by side, but only one at a time writes the series, or the database.
+        self.series_lock, self.database_lock = threading.Lock(), threading.Lock()
+        #: After Ctrl-C, a command that has waited for a lock must not start.
+        self.closed = threading.Event()
         (root / "nightly").mkdir(parents=True)
         settings = SETTINGS | {"log_dir": str(self.log_dir)}
         (root / "broker.yaml").write_text(json.dumps(settings))
 
     def start(self, command):
+        assert not self.closed.is_set()
         program, *words = shlex.split(command)
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(
@@ -64,9 +74,13 @@ class Site:
         """The backup that was made when the load began."""
         return self.root / "reference"
 
-    def remove_output(self):
-        for path in self.root.glob("out*"):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    @contextmanager
+    def reserving_output(self):
+        """Yield the site with a relative path ``out`` that no other command uses."""
+        with tempfile.TemporaryDirectory(dir=self.root) as folder:
+            site = copy.copy(self)
+            site.out = f"{Path(folder).name}/out"
+            yield site
 
 
 def select_faults(findings):
@@ -88,11 +102,12 @@ def run_verdict(site):
 
 
 def run_night(site):
-    try:
-        site.run(NIGHT)
-    finally:  # one false alarm would fail all later nights
-        for path in (site.root / "nightly").glob("*.suspect"):
-            shutil.rmtree(path)
+    with site.series_lock:
+        try:
+            site.run(NIGHT)
+        finally:  # one false alarm would fail all later nights
+            for path in (site.root / "nightly").glob("*.suspect"):
+                shutil.rmtree(path)
 
 
 def compare_with_backup(site):
@@ -111,13 +126,14 @@ def list_findings(site):
 
 
 def build(site):
-    site.run("inspect-db build data -o out.db")
-    require_no_loss(site, "out.db")
+    site.run(f"inspect-db build data -o {site.out}.db")
+    require_no_loss(site, f"{site.out}.db")
 
 
 def update(site):
-    site.run("inspect-db build data -o kept.db --update")
-    require_no_loss(site, "kept.db")
+    with site.database_lock:
+        site.run("inspect-db build data -o kept.db --update")
+        require_no_loss(site, "kept.db")
 
 
 def query(site):
@@ -126,7 +142,7 @@ def query(site):
 
 
 def watch(site):
-    process = site.start("inspect-db watch data -o out.db --interval 0.5")
+    process = site.start(f"inspect-db watch data -o {site.out}.db --interval 0.5")
     lines = [process.stdout.readline() for _ in range(3)]
     process.terminate()
     text = "".join([*lines, *process.communicate()])
@@ -165,8 +181,8 @@ def diff(site):
 
 
 def capture_case(site):
-    site.run("inspect-db fixture new data case --into out")
-    (material,) = site.root.glob("out/case/log_dir*")
+    site.run(f"inspect-db fixture new data case --into {site.out}")
+    (material,) = site.root.glob(f"{site.out}/case/log_dir*")
     require_no_loss(site, material)
 
 
@@ -182,14 +198,14 @@ def require_whole_salvage(report):
 
 
 def salvage(site):
-    site.run("inspect-db salvage data -o out", [3])
-    require_whole_salvage(json.loads((site.root / "out/salvage.json").read_text()))
+    site.run(f"inspect-db salvage data -o {site.out}", [3])
+    require_whole_salvage(json.loads((site.root / site.out / "salvage.json").read_text()))
 
 
 def recover(site):
-    site.run("inspect-db recover data -o out", [3])
-    require_whole_salvage(json.loads((site.root / "out-salvage/salvage.json").read_text()))
-    require_no_loss(site, "out")
+    site.run(f"inspect-db recover data -o {site.out}", [3])
+    require_whole_salvage(json.loads((site.root / f"{site.out}-salvage/salvage.json").read_text()))
+    require_no_loss(site, site.out)
 
 
 def plan_bootstrap(site):
@@ -204,8 +220,8 @@ def judge_fleet(site):
 
 
 def back_up(site):
-    site.run("cursus backup --log-dir data -o out")
-    site.run("cursus-storage backup validate --log-dir out")
+    site.run(f"cursus backup --log-dir data -o {site.out}")
+    site.run(f"cursus-storage backup validate --log-dir {site.out}")
 
 
 def inspect_with(words):
@@ -234,7 +250,7 @@ OTHERS = {
     "salvage": salvage,
     "recover": recover,
     "bootstrap-plan": plan_bootstrap,
-    "export": lambda site: site.run("inspect-db export data -o out"),
+    "export": lambda site: site.run(f"inspect-db export data -o {site.out}"),
     "fleet verdict": judge_fleet,
     "backup": back_up,
     **{

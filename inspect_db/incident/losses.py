@@ -184,7 +184,7 @@ def count_loss(
     loss.untrusted_offsets = sorted(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
-    loss.markers = _count_markers(log, loss, salvaged, commits)
+    loss.markers = _count_markers(directory, log, loss, salvaged, commits)
     has_hidden_loss = directory.commit_history.shows_loss_outside_gaps(key)
     is_end_unknown = stale or has_hidden_loss or explain_unproven_end(log)
     loss.lost_after_end = UNKNOWN if is_end_unknown else _count_beyond_end(log, loss, salvaged)
@@ -317,7 +317,9 @@ def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
     return first
 
 
-def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -> Count:
+def _count_markers(
+    directory: DirectorySalvage, log: Log, loss: Loss, salvaged: Salvaged, commits: Commits
+) -> Count:
     """Count the offsets in the holes that had no application record even before the incident.
 
     The number is known in two cases: the journal accounts for every offset of the log, or nothing
@@ -337,18 +339,15 @@ def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -
     ):
         return UNKNOWN
     records_by_transaction = commits.get(loss.key, {})
-    lost_markers = len(records_by_transaction) - salvaged.markers
     journal_covers_log = (
         sum(records_by_transaction.values()) + len(records_by_transaction) == loss.end
     )
     all_gaps_are_losses = salvaged.lost == salvaged.gaps
-    if (
-        records_by_transaction
-        and journal_covers_log
-        and all_gaps_are_losses
-        and 0 <= lost_markers <= loss.count_hole_offsets()
-    ):
-        return Count.exactly(lost_markers)  # each transaction has written one marker
+    if records_by_transaction and journal_covers_log and all_gaps_are_losses:
+        # The sum alone can match by chance, with the commits of an earlier life of the topic.
+        lost = directory.commit_history.list_proven_losses(loss.key)
+        if len(lost) == loss.count_hole_offsets():
+            return Count.exactly(sum(item.is_control for item in lost))
     if (
         records_by_transaction
         or salvaged.markers

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from support.archives import unpack_tar
-from support.rides import copy, verdict_document
+from support.rides import copy, figures, verdict_document
 from support.tellers import Teller, cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
@@ -64,6 +64,21 @@ def test_an_earlier_life_fills_no_hole(renew, has_same_size, later_transfers, lo
     # Only a topic that may always have had transactions gets the copies, as doubtful ones.
     is_doubtful = has_same_size and bool(renew is Teller.recreate or later_transfers)
     assert ("doubtful" in values, bool(list_named(report, "possible"))) == (is_doubtful,) * 2
+
+
+@pytest.mark.parametrize("renew", [Teller.truncate, Teller.recreate])
+@pytest.mark.parametrize(("lost", "later_transfers"), [([1], []), ([1], [7]), ([0, 1, 2], [7])])
+def test_the_markers_of_an_earlier_life_do_not_lower_a_loss(renew, lost, later_transfers, logs):
+    """The journal's records and markers add up to the end of the log, but only by chance."""
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="wrong1 wrong2", credits="right")
+        teller.commit("teller", audit="the import was wrong")
+        _, frames = list_frames(logs, "debits")
+        renew(teller, "debits")
+        teller.publish("debits", pad_like(frames))
+        teller.transfer(later_transfers)
+    zero_frames(logs, "debits", lost, spared=4)
+    assert figures(verdict_document(logs)).get(("debits", "destroyed")) == ("at_most", len(lost))
 
 
 @pytest.mark.parametrize("renew", [Teller.truncate, Teller.recreate])

@@ -42,7 +42,7 @@ def _define_simulation(name: str, sample: int) -> Part:
     )
 
 
-#: The samples add up to about 30 minutes. Short ones come last, so that both cores stay busy.
+#: The samples add up to about 45 minutes. Short ones come last, so that both cores stay busy.
 PARTS = (
     Part(
         "busy",

@@ -6,8 +6,10 @@ import json
 import os
 import re
 import shutil
+import struct
 from contextlib import closing
 from functools import cache
+from pathlib import Path
 
 import pytest
 from support.browse_help import Site
@@ -211,12 +213,20 @@ def list_errors(log_dir):
     return [item for item in plan_of(log_dir, AS_OF).findings if item.severity == "error"]
 
 
+def read_slot_words(log_dir):
+    """Return the checksums, times and guards, each with its record's offset in the segment."""
+    found = set()
+    for data in map(Path.read_bytes, log_dir.glob("*/*.crc*")):
+        if data.startswith(b"CURSUS.CRC.PACK1"):
+            slots = [(it[0], it[2:]) for it in struct.iter_unpack(">6I", data[24:])]
+        else:
+            slots = enumerate(struct.iter_unpack(">3I", data))
+        found.update((index, word) for index, words in slots for word in words if word)
+    return found
+
+
 def read_words(log_dir):
-    """Return the checksums, times and guards. Indexes and positions are smaller numbers."""
-    data = b"".join(
-        path.read_bytes().removeprefix(b"CURSUS.CRC.PACK1") for path in log_dir.glob("*/*.crc*")
-    )
-    return {data[at : at + 4] for at in range(0, len(data), 4) if data[at]}
+    return {word for _, word in read_slot_words(log_dir)}
 
 
 CHANGES = {
@@ -250,4 +260,5 @@ def test_redaction_keeps_every_finding_and_no_checksum(store):
     case = make_case(store, reduce=False, redact=True)
     assert len(list_errors(case)) == 1001 + 4
     assert list_errors(case) == list_errors(store)
-    assert not read_words(case) & read_words(store)
+    # A guard has 23 free bits. Among a thousand, those of different records are equal by chance.
+    assert not read_slot_words(case) & read_slot_words(store)

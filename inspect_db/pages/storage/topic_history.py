@@ -32,16 +32,14 @@ _EVENT_KEYS: Final = ("at", "event", "certainty", "not_before", "not_after", "wh
 _DELIBERATE: Final = ("group_deleted", "topic_truncated", "topic_recreated")
 #: Follows the common table expressions of ``topic_history``, and says why each epoch ended.
 _CAUSES: Final = """
-select e.epoch,
+select epoch,
     case
-        when r.sign is not null then 'topic_' || r.event
-        when r.batch is not null then 'last_group_ended'
+        when sign is not null then 'topic_' || event
+        when event is not null then 'last_group_ended'
         else 'group_deleted'
     end as cause
-from endings as e
-left join tombstones as t using (group_name, epoch)
-left join restarts as r using (batch)
-where e.group_name = :group and e.ended is not null
+from endings
+where group_name = :group and ended is not null
 """
 #: The page of a group reads the histories of at most this many topics.
 _MAX_TOPICS: Final = 3

@@ -28,7 +28,7 @@ import logging
 import os
 import warnings
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -91,6 +91,13 @@ class AnyValue(TypeDecorator[Any]):
         return processor(value)
 
 
+class _Integer(sa.Integer):
+    """A column of integers, which accepts the same values as :class:`AnyValue`."""
+
+    def bind_processor(self, dialect: sa.Dialect) -> Callable[[Any], Any]:
+        return lambda value: AnyValue().process_bind_param(value, dialect)
+
+
 class _Text(sa.Text):
     """A column of text, which can hold times."""
 
@@ -101,7 +108,7 @@ class _Text(sa.Text):
 
 
 _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
-    "INTEGER": sa.Integer,
+    "INTEGER": _Integer,
     "TEXT": _Text,
     "BLOB": sa.LargeBinary,
 }

@@ -9,7 +9,7 @@ current schema. So a step does not change when later schemas are added.
 To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
-other kind is kept. Schemas 10 and 11 are read in place, so extend ``in_place.py`` too.
+other kind is kept. Schemas 10 to 12 are read in place, so extend ``in_place.py`` too.
 List added and withdrawn names in :mod:`inspect_db.load.publish.additions`.
 
 A database may have been built from *partial evidence*, such as one topic directory or the JSON
@@ -57,6 +57,13 @@ def _migrate_from_9(copy: apsw.Connection) -> None:
     copy.execute(read_sql_script("compat", "from_9.sql"))
 
 
+def _migrate_from_12(copy: apsw.Connection) -> None:
+    if copy.execute(
+        "select 1 from pragma_table_info('_record_headers') where name = 'shared_key'"
+    ).get:
+        copy.execute(read_sql_script("compat", "from_12.sql"))
+
+
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5,
 #: 8, 10 and 11 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
@@ -65,6 +72,7 @@ _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     6: _migrate_from_6,
     7: _migrate_from_7,
     9: _migrate_from_9,
+    12: _migrate_from_12,
 }
 
 
@@ -135,7 +143,7 @@ def _column_layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.S
     # The order of the columns of an internal table is not worth rewriting every record.
     order = "name" if table.startswith("_") else "cid"
     return connection.execute(
-        f"select name, pk, hidden from pragma_table_xinfo(?) order by {order}", (table,)
+        f"select name, type, pk, hidden from pragma_table_xinfo(?) order by {order}", (table,)
     ).fetchall()
 
 

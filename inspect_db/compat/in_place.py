@@ -1,7 +1,8 @@
-"""Read a database of schema 10 or 11 without a copy.
+"""Read a database of schema 10, 11 or 12 without a copy.
 
-The later schemas only add columns and tables. SQLite looks for a name in the schema ``temp`` first,
-so temporary views with the names of the old tables supply the columns, and keep those of a user.
+Schema 13 only makes statements faster, so a database of schema 12 needs nothing. Schemas 11 and 12
+only add columns and tables. SQLite looks for a name in the schema ``temp`` first, so temporary
+views with the names of the old tables supply the columns, and keep those of a user.
 :mod:`inspect_db.sql.qualified_names` leads a name such as ``main.records`` to its view.
 
 The new values are computed once, because a view that read other tables would need permission for
@@ -59,7 +60,7 @@ _FROM_10: Final = (
 
 def can_read_in_place(version: int | None, *, alone: bool) -> bool:
     """Do temporary views suffice for this older schema, ``alone`` or beside other databases?"""
-    return version == 11 or (version == 10 and alone)
+    return version in {11, 12} or (version == 10 and alone)
 
 
 def name_temporary_view(schema: str, table: str) -> str:
@@ -95,7 +96,7 @@ def drop_temporary_views(connection: SqlConnection, schema: str) -> None:
 def add_missing_columns(connection: SqlConnection, schema: str = "main") -> None:
     """Prepare any database of a connection, which must not be restricted to reading now."""
     version = connection.execute(f'pragma "{schema}".user_version').fetchall()[0][0]
-    if not can_read_in_place(version, alone=schema == "main"):
+    if version >= 12 or not can_read_in_place(version, alone=schema == "main"):
         return
     for statement in (
         *(_FROM_10 if version == 10 else ()),

@@ -358,8 +358,7 @@ def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
 def _check_against_row(connection: SqlConnection, excerpt: Excerpt) -> None:
     """Check that a record in a file that has grown still matches its row in the database."""
     row = connection.execute(
-        "select length, record_offset, coalesce(key, shared_key), payload_bytes "
-        "from _record_rows left join _record_headers using (header_id) "
+        "select length, record_offset, key, payload_bytes from records "
         "where file_id = ? and position = ?",
         (excerpt.file.file_id, excerpt.position),
     ).fetchone()

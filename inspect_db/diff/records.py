@@ -305,7 +305,7 @@ def _fingerprint_rows(
         "    coalesce(transaction_marker, control_type) is not null, "
         f"    coalesce(substr(cast({payload} as blob), 1, "
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
-        "from records where file_id = ?3 and record_offset is not null",
+        "from records where file_id = ?3 and record_offset is not null order by position",
         pair.b.payload_bytes if reader else min(each.payload_bytes for each in pair.sides),
         has_schema_2,
         segment.file_id,

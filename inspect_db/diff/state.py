@@ -299,7 +299,7 @@ def _compare_verdicts(pair: Pair) -> Iterator[Change]:
 
 
 def _compare_findings(pair: Pair) -> Iterator[Change]:
-    # Schemas 11 and 12 have added columns, but no check.
+    # The schemas after 10 have added no check.
     if min(pair.a.schema_version, 10) != min(pair.b.schema_version, 10):
         pair.note_not_compared("findings: different releases made them, with different checks")
         return

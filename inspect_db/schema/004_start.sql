@@ -74,7 +74,7 @@ create table way_out ( -- The recovery steps that lose the fewest records, for t
 create table incomplete_transactions ( -- The transactions that lack records after the recovery steps, if no backup is used, with one row for each damaged partition. The table is empty only if no file shows such a loss. If `build.schema_version` is below 10, it has one row with the certainty `unknown`.
     number integer primary key, -- Order of the rows.
     transactional_id any, -- Transactional id; null if the certainty is `unknown`.
-    epoch any, -- Producer epoch of the transaction; null if the certainty is `unknown`.
+    epoch integer, -- Producer epoch of the transaction; null if the certainty is `unknown`.
     topic any, -- Topic of the damaged partition; null if it can be any.
     partition integer, -- Number of the damaged partition; null if it can be any.
     certainty text not null, -- `certain`: the transaction has lost records. `possible`: it may have had records at the lost offsets. `unknown`: further transactions, which the files do not name, may be incomplete.

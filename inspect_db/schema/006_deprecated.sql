@@ -13,9 +13,9 @@ create table unreachable_runs (
 
 create table producer_runs (
     topic any not null,
-    partition any not null,
+    partition integer not null,
     producer any not null,
-    epoch any not null,
+    epoch integer not null,
     first_sequence any not null,
     last_sequence any not null,
     first_offset any not null,
@@ -57,11 +57,10 @@ where code glob 'index_*';
 create view record_rows as
 select r.file_id, r.position, r.length,
     iif(r.position < s.reachable_bytes, r.header_id, -r.header_id) as shape_id, r.record_offset,
-    r.sequence, r.aggregate_version, coalesce(r.key, h.shared_key) as key, r.payload_bytes,
+    r.sequence, r.aggregate_version, r.key, r.payload_bytes,
     cast(r.payload as blob) as payload
 from segments as s
-join _record_rows as r on r.file_id = s.file_id
-left join _record_headers as h on h.header_id = r.header_id;
+join _record_rows as r on r.file_id = s.file_id;
 
 create view record_shapes as
 select u.shape_id, named_topic as topic, named_partition as partition, producer,

@@ -10,8 +10,8 @@ create table later_consumer_records ( -- Records of __consumer_offsets with vers
     topic any, -- The topic, a pattern for topic names, or several topics separated by commas.
     transactional_id any, -- Transactional id of a transactional offset snapshot.
     producer any, -- Producer id of a transactional offset snapshot.
-    producer_epoch any, -- Producer epoch of a transactional offset snapshot.
-    coordinator_epoch any, -- Coordinator epoch of a transactional offset snapshot.
+    producer_epoch integer, -- Producer epoch of a transactional offset snapshot.
+    coordinator_epoch integer, -- Coordinator epoch of a transactional offset snapshot.
     generation any, -- Generation of the group in a lifecycle snapshot.
     members integer, -- Number of members in a lifecycle snapshot.
     written_at text, -- Timestamp of the record, in UTC.
@@ -27,7 +27,7 @@ create table later_consumer_items ( -- The partitions and offsets in the rows of
     item integer not null, -- Number of the item in the record, from 0.
     role text not null, -- What the record says about the partition: `subscribed`, `initial`, `offset`, `assigned`, or `reserved`.
     topic any not null, -- Name of the topic.
-    partition any not null, -- Number of the partition.
+    partition integer not null, -- Number of the partition.
     next_offset any, -- The next offset to read, for the roles `initial`, `offset`, and `reserved`. The offset of a transaction does not show that the transaction committed.
     member any, -- Member to which the partition is assigned, or which reserved the offset.
     transactional_id any, -- Transactional id to which the offset belongs.

@@ -28,7 +28,7 @@ create table _group_totals ( -- Sums for each row of `consumer_groups`.
 create table _stalls ( -- Partitions with unread records, unless the offset is known to have moved in the last commit.
     group_name any not null, -- Name of the group.
     topic any not null, -- Name of the topic.
-    partition any not null, -- Number of the partition.
+    partition integer not null, -- Number of the partition.
     unread integer, -- Number of reachable records that the group has not read yet; null if unknown.
     moved_at text, -- Timestamp of `moved_revision`, in UTC.
     moved_revision any, -- Revision from which on all snapshots have the current offset; null if there is no offset.

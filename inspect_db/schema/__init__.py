@@ -13,6 +13,10 @@ or literals. ``@include(folder, name)`` stands for the SQL in another file of th
 
 Two macros exist because offsets are unsigned 64-bit numbers, while SQLite's integers are signed. A
 number that does not fit is stored as a text of 20 digits, such as ``'09223372036854775808'``.
+
+Columns that are joined with each other need the same type, because SQLite cannot look up an
+``integer`` in the index of an ``any`` column. So partitions and producer epochs are ``integer``,
+while offsets, revisions and lifecycle epochs are ``any``.
 """
 
 from __future__ import annotations

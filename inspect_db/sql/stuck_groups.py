@@ -96,20 +96,23 @@ limit {_OTHER_PARTITIONS}
 #: An older database that was built without records has not counted the unread ones.
 _POSITION: Final = """
 select p.group_name, p.topic, p.partition, g.epoch, p.committed_offset,
-    coalesce(p.unread, p.lag) as waiting, p.log_end, l.began, t.last_activity,
+    p.waiting, p.log_end, l.began, t.last_activity,
     coalesce(s.moved_at, p.committed_at, l.began), s.at_least,
     coalesce(s.moved_revision, (
         select revision from committed_offsets where (group_name, topic) = (p.group_name, p.topic)
     ), 0),
     g.disputed, g.doubt
-from (select * from group_partitions where group_name = ?1) as p
+from (
+    select *, coalesce(unread, lag) as waiting
+    from group_partitions
+    where group_name = ?1 and waiting > 0 and (?2 is null or (topic, partition) = (?2, ?3))
+    order by waiting desc, topic, partition
+    limit 1
+) as p
 cross join consumer_groups as g on g.group_name = ?1
 cross join _group_totals as t on t.group_name = ?1
 left join group_lives as l on (l.group_name, l.epoch) = (?1, g.epoch)
 left join _stalls as s on (s.group_name, s.topic, s.partition) = (?1, p.topic, p.partition)
-where waiting > 0 and (?2 is null or (p.topic, p.partition) = (?2, ?3))
-order by waiting desc, p.topic, p.partition
-limit 1
 """
 
 

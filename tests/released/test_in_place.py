@@ -1,4 +1,4 @@
-"""A database of schema 10 or 11 opens without a copy, and an older one says why it gets none."""
+"""A database of schema 10 to 12 opens without a copy, and an older one says why it gets none."""
 
 import sqlite3
 import tempfile
@@ -122,6 +122,16 @@ def test_schema_11_has_all_columns_when_it_is_attached(select, old, no_room):
     assert stored
     assert {*rows} == {*stored}
     assert old.read_bytes() == content(11, "offset-goes-backwards")
+
+
+def test_schema_12_needs_no_copy_when_it_is_attached(old, no_room):
+    old.write_bytes(content(12, "damaged-older-offsets"))
+    with closing(sqlite3.connect(old)) as connection:
+        stored = connection.execute("select * from records").fetchall()
+    with inspect_db.open(old, attached={"b": old}) as database:
+        for schema in ("main", "b"):
+            assert {*database.sql(f"select * from {schema}.records").rows} == {*stored}
+    assert old.read_bytes() == content(12, "damaged-older-offsets")
 
 
 def test_schema_11_says_why_it_has_no_times(old, no_room):

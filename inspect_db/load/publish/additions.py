@@ -19,6 +19,8 @@ _WITHDRAWN: Final = {
     },
     4: {"snapshots_by_group", "snapshots_disputed"},
 }
+#: Columns that released schemas had, by table. Schema 13 has removed them.
+_WITHDRAWN_COLUMNS: Final = {"_record_headers": {"shared_key"}}
 #: The tables and views that each schema has added. In an earlier one, such a name is the user's.
 _ADDED_IN: Final = {
     4: "consumer_recovery damage events group_lives inventory offset_history offset_losses "
@@ -71,7 +73,9 @@ def list_additions(connection: apsw.Connection) -> list[Addition]:
             if our_sql is None:
                 additions.append(Addition(kind, name, sql, f"{kind} {name}"))
             elif kind == "table" and (
-                columns := _read_columns(connection, name) - _read_columns(empty, name)
+                columns := _read_columns(connection, name)
+                - _read_columns(empty, name)
+                - _WITHDRAWN_COLUMNS.get(name, set())
             ):
                 additions += [
                     Addition(kind, name, sql, f"column {name}.{it}") for it in sorted(columns)

@@ -13,7 +13,7 @@ import apsw
 
 from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
-from inspect_db.db.database import SCHEMA_VERSION, read_only_uri
+from inspect_db.db.database import read_only_uri
 from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
 from inspect_db.schema.coverage import missing_evidence_message
@@ -72,9 +72,10 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
         }
     )
     shared_columns = ["group_name", "topic", "epoch"]
-    if version == SCHEMA_VERSION:
+    has_current_digests = version >= 12  # of snapshots and of the blocks of files
+    if has_current_digests:
         shared_columns.append("content")
-    tails = _CHANGED_TAILS if version == SCHEMA_VERSION else "select file_id, 0 from main.files"
+    tails = _CHANGED_TAILS if has_current_digests else "select file_id, 0 from main.files"
     counts = []
     for table, columns in identities.items():
         is_same = " and ".join(f"n.{name} is o.{name}" for name in (*shared_columns, *columns))

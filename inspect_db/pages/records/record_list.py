@@ -286,7 +286,8 @@ def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
     """
     conditions, values = [], []
     if selection.key is not None:
-        # The subquery skips most records without looking up their header, which is the slow part.
+        # Before schema 13, the key can be in the header. The subquery skips most records without
+        # looking that up, which is the slow part.
         conditions.append(
             "and key = ?4 and position in (select position from _record_rows where file_id = ?1 "
             "and position between ?2 and ?3 and coalesce(key = ?4, 1))"

@@ -44,3 +44,20 @@ def test_no_kind_contradicts_a_declared_type():
         }
     released = {"build.records", "lifecycle_records.content"}
     assert wrong == released, ADVICE
+
+
+def test_columns_that_are_joined_have_the_same_type():
+    """SQLite cannot look up an ``integer`` in the index of an ``any`` column."""
+    sql = """
+        select t.name, c.name, c.type from sqlite_schema as t, pragma_table_xinfo(t.name) as c
+        where t.type = 'table' and c.name glob ?
+    """
+    with empty_database() as connection:
+
+        def list_columns(declared, *patterns):
+            rows = (row for pattern in patterns for row in connection.execute(sql, (pattern,)))
+            return {f"{table}.{column}" for table, column, type_ in rows if type_ == declared}
+
+        signed = ("*partition", "producer_epoch", "*coordinator_epoch", "*position", "file_id")
+        assert list_columns("ANY", *signed) == {"files.partition"}
+        assert not list_columns("INTEGER", "*_offset", "*revision", "*sequence", "epoch_*")

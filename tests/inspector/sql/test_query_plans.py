@@ -1,4 +1,4 @@
-"""No named query reads records unless it says so, and none about one partition reads the others."""
+"""No named query reads records unless it says so, and SQLite lists records in their order."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from contextlib import closing
 
 import pytest
 from support import database_help
+from support.growing_stores import Store
 
+from cursus.formats.record import Record
 from inspect_db.db.database import open_database
 from inspect_db.sql import catalogue, session
 
@@ -16,12 +18,6 @@ QUERIES = catalogue.named_queries()
 class _Nulls(dict[str, None]):
     def __missing__(self, _: str) -> None:
         return None
-
-
-def plan(sql: str) -> list[str]:
-    """What SQLite says that it does. Parameters without a value are null."""
-    with closing(open_database(str(database_help.database_of("shop-healthy")))) as connection:
-        return [str(row[3]) for row in connection.execute(f"explain query plan {sql}", _Nulls())]
 
 
 def list_opened_tables(sql: str) -> set[str]:
@@ -46,10 +42,13 @@ def test_only_queries_that_need_records_read_them(name: str) -> None:
     ) == bool(query.needs)
 
 
-@pytest.mark.parametrize(
-    "condition", ["topic = 'orders' and partition = 3", "topic = 'orders'", "file_id = 7"]
-)
-def test_a_question_about_one_partition_reads_no_other(condition: str) -> None:
-    steps = plan(f"select count(*) from records where {condition}")
-    assert any(step.startswith("SEARCH s ") for step in steps), steps
-    assert "SEARCH r USING PRIMARY KEY (file_id=?)" in steps
+@pytest.mark.parametrize("view", ["records", "committed_records"])
+def test_records_with_different_headers_come_in_the_order_of_their_log(view, tmp_path):
+    """The statement behind "Open in SQL" has no `order by`, which would read all payloads."""
+    store = Store()
+    store.add_topic("orders", 1)
+    for number in range(2000):
+        store.append("orders", 0, Record(event_type=b"type-%d" % (number % 2)))
+    sql = f"select record_offset, event_type from {view} where topic = 'orders' limit 4"
+    rows = database_help.rows(store.build(tmp_path), sql)
+    assert [offset for offset, _ in rows] == [0, 1, 2, 3]

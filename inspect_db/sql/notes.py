@@ -445,6 +445,7 @@ def _notes_on_records(
     connection: SqlConnection, words: list[str], attached: set[str], scope: Scope
 ) -> Iterator[str]:
     """Yield a note if a statement reads records or payloads that are missing or truncated."""
+    notes = []
     for schema, table in tables_of(words):
         if schema != "main" and schema not in attached:
             continue
@@ -459,7 +460,8 @@ def _notes_on_records(
                 "faulty. To search payloads, use the view records."
             )
         if note:
-            yield note if schema == "main" else f"{schema}: {note}"
+            notes.append(note if schema == "main" else f"{schema}: {note}")
+    yield from dict.fromkeys(notes)  # two views can have the same note
     yield from _notes_on_functions(connection, words, scope)
 
 

@@ -33,6 +33,11 @@ _AFTER_WHERE: Final = frozenset(("group", "having", "window", "order", "limit", 
 LISTED: Final = "listed"
 #: What the rest of that statement can read without bringing in other records.
 _DERIVED: Final = frozenset((LISTED, "decoded", "json_each", "json_tree"))
+#: The subqueries that choose the rows of ``listed``, and the tables that each can read.
+_CHOOSING_SUBQUERIES: Final = {
+    "runs": {"segments", "_record_runs"},
+    "newest": {"segments", "_record_runs", "records"},
+}
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 
@@ -74,8 +79,8 @@ def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
 def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
     """Return what a statement with these parameter ``values`` certainly selects."""
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
-    runs = _find_join_with_runs(words)
-    words, tokens = ([*it[: runs.start], *it[runs.stop :]] for it in (words, tokens))
+    join = _find_choosing_join(words)
+    words, tokens = ([*it[: join.start], *it[join.stop :]] for it in (words, tokens))
     fields: dict[str, SqlValue] = {}
     part = _find_reading_part(words)
     columns = _find_columns_of_only_table(words[part])
@@ -102,13 +107,14 @@ def _read_text(token: str, values: Mapping[str, object]) -> SqlName | None:
     return to_sql_name(value) if isinstance(value, str | bytes) else None
 
 
-def _find_join_with_runs(words: list[str]) -> slice:
-    """Return the place of the join that limits ``listed`` to a time span. It adds no records."""
-    if words[:2] == ["with", LISTED] and {"from", "runs"}.issubset(words):
-        join = slice(words.index("from") + 1, words.index("runs") + 3)
-        tables = {name for _, name in sources_of(words[join])}
-        if tables == {"segments", "_record_runs"} and words[join][-2:] == ["cross", "join"]:
-            return join
+def _find_choosing_join(words: list[str]) -> slice:
+    """Return the place of the join that gives ``listed`` a span or an order. It adds no records."""
+    for name, allowed in _CHOOSING_SUBQUERIES.items():
+        if words[:2] == ["with", LISTED] and {"from", name}.issubset(words):
+            join = slice(words.index("from") + 1, words.index(name) + 3)
+            tables = {table for _, table in sources_of(words[join])}
+            if tables and tables <= allowed and words[join][-2:] == ["cross", "join"]:
+                return join
     return slice(0, 0)
 
 

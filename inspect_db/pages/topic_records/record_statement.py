@@ -49,14 +49,36 @@ iif(json_valid(cast(content as text))
     and not instr(cast(content as blob), cast(char(0) as blob))
     and {_IS_WHOLE},
     cast(content as text), null) as json"""
+_IS_IN_RUN: Final = "position between first_position and last_position"
 #: Without a limit, SQLite would ignore the order of this subquery.
 _RUNS: Final = f"""(
     -- This is much faster than a condition on appended_at.
-    select file_id as run_file, first_position, last_position
+    select partition as run_partition, file_id as run_file, first_position, last_position
     from segments cross join {RUNS_BY_SECOND} using (file_id)
 {{}}
     order by partition, base_offset, last_position limit -1
 ) as runs"""
+#: An order on the outer statement would read all payloads first, and one on ``committed_records``
+#: would sort all rows. SQLite sorts nothing if the order names the whole key of each joined table.
+#: It reads an index in only one direction, so ``p`` goes up the partitions and ``s`` goes down
+#: their segments. With the table ``partitions`` as ``p``, SQLite would sort each partition.
+_NEWEST: Final = """(
+    -- The indexes have this order, so the first rows do not wait for the others.
+    select partition as its_partition, s.file_id as its_file, position as its_position
+    from segments as p cross join segments as s using (topic, partition){runs}
+        cross join records as r using (topic, partition)
+{where}
+    order by partition, p.base_offset, p.file_id,
+        s.base_offset desc, s.file_id desc, {run_order}position desc limit -1
+) as newest"""
+#: The index on the second has the wrong order for that, so it only says where to begin and end.
+_BOUNDS: Final = f"""last_position between (
+    select min(last_position) from {RUNS_BY_SECOND}
+{{0}}
+  ) and (
+    select max(last_position) from {RUNS_BY_SECOND}
+{{0}}
+  )"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,11 +177,12 @@ def write_statement(log: TopicLog, wanted: RecordFilter, *, with_times: bool = F
         *time_column,
     ]
     conditions = wanted.list_payload_conditions()
+    write_source = _write_reversed_source if wanted.newest else _write_source
     lines = [
         f"with {LISTED} as (",
         f"    select {', '.join([*_COLUMNS, *time_column])},",
         f"        {content} as content",
-        indent(_write_source(log, wanted.list_row_conditions(), log.times.conditions), "    "),
+        indent(write_source(log, wanted.list_row_conditions(), log.times.conditions), "    "),
         *(["    limit -1 offset 0 -- makes SQLite read each payload only once"] * reads_files),
         "),",
         "decoded as (",
@@ -172,7 +195,6 @@ def write_statement(log: TopicLog, wanted: RecordFilter, *, with_times: bool = F
         indent(",\n".join(columns), "    "),
         "from decoded",
         *([_write_where(conditions)] if conditions else []),
-        *(["order by decoded.partition, decoded.record_offset desc"] * wanted.newest),
     ]
     return "\n".join(lines)
 
@@ -186,15 +208,42 @@ def write_count_statement(log: TopicLog, columns: str) -> str:
 
 
 def _write_source(log: TopicLog, conditions: list[str], time_conditions: list[str]) -> str:
-    place = [f"topic = {_quote(log.topic)}"]
-    if log.partition is not None:
-        place.append(f"partition = {_quote(log.partition)}")
+    """The clauses ``from`` and ``where`` for records in the order of their files."""
+    place = _list_place_conditions(log)
     source = f"{log.view} as r"
     if time_conditions:
         runs = _RUNS.format(indent(_write_where([*place, *time_conditions]), "    "))
         source = f"{runs} cross join {source}"
-        place += ["file_id = run_file", "position between first_position and last_position"]
+        # Without the partition, the view would try each of them for every run.
+        place += ["(partition, file_id) = (run_partition, run_file)", _IS_IN_RUN]
     return f"from {source}\n{_write_where([*place, *log.view_conditions, *conditions])}"
+
+
+def _write_reversed_source(log: TopicLog, conditions: list[str], time_conditions: list[str]) -> str:
+    """Like :func:`_write_source`, but each partition begins with its last record."""
+    place = _list_place_conditions(log)
+    chosen = [
+        *place,
+        "p.active -- one row for each partition",
+        "r.file_id = s.file_id",
+        *conditions,
+    ]
+    if time_conditions:
+        runs = indent(_write_where(["file_id = s.file_id", *time_conditions]), "    ")
+        chosen += ["u.file_id = s.file_id", _IS_IN_RUN, *time_conditions, _BOUNDS.format(runs)]
+    newest = _NEWEST.format(
+        runs="\n        cross join _record_runs as u" if time_conditions else "",
+        where=indent(_write_where(chosen), "    "),
+        run_order="last_position desc, " if time_conditions else "",
+    )
+    same = "(partition, file_id, position) = (its_partition, its_file, its_position)"
+    where = _write_where([*place, same, *log.view_conditions])
+    return f"from {newest} cross join {log.view} as r\n{where}"
+
+
+def _list_place_conditions(log: TopicLog) -> list[str]:
+    values = {"topic": log.topic, "partition": log.partition}
+    return [f"{name} = {_quote(value)}" for name, value in values.items() if value is not None]
 
 
 def _write_where(conditions: list[str]) -> str:

@@ -6,11 +6,15 @@ import re
 import shutil
 import sqlite3
 from contextlib import closing
+from itertools import islice
 from urllib.parse import urlencode
 
+import apsw
 import pytest
 from msgspec import structs
 from support.browse_help import Site
+from support.database_help import database_of
+from support.timed_stores import TimedStore
 from support.transaction_histories import write_history
 
 import inspect_db
@@ -329,6 +333,14 @@ def test_newest_first_begins_at_the_end_of_every_partition(site, monkeypatch, fi
     assert [tuple(row[:2]) for row in site.rows("files", document["sql"])] == expected
 
 
+def test_newest_first_keeps_the_order_of_the_list_in_segments_that_overlap():
+    site = Site({"a": database_of("merge-leftover-overlap")})
+    document = site.json(address("a", "orders", order="newest", partition=0))
+    listed = places(document)
+    assert listed != sorted(listed, reverse=True)
+    assert [tuple(row[:2]) for row in site.rows("a", document["sql"])][: len(listed)] == listed
+
+
 @pytest.mark.parametrize(
     ("filters", "offsets"),
     [
@@ -553,6 +565,79 @@ def test_the_sql_has_no_string_that_is_looked_up_as_a_pasted_name(site):
 
 def test_sql_can_use_json_each(site):
     assert site.rows("bare", "select value from json_each('[5]')") == [[5]]
+
+
+# -- the cost of the statement's first page -----------------------------------------------------
+
+BUSY_HOUR = {"since": "2026-09-08T08:00", "until": "2026-09-08T08:59"}
+
+
+@pytest.fixture(scope="module")
+def busy(tmp_path_factory):
+    """The databases of a topic with many partitions, and their server.
+
+    The first partition begins with one record a second. Then it has 3,000 records within the busy
+    hour, and as many after it.
+    """
+    store = TimedStore(tmp_path_factory.mktemp("busy") / "data")
+    records = [Record(key=b"k%d" % (n % 2), payload=b'{"cents": 5}') for n in range(1000)]
+    with store.running() as storage:
+        storage.create_topic("orders", {"partitions": 40})
+        for store.second in range(20):
+            for partition in (0, 39):
+                storage.publish("orders", partition, records[:1])
+        for store.second in (21, 22, 23, 4000, 4001, 4002):
+            storage.publish("orders", 0, records)
+    builds = {
+        "files": (store.log_dir, 0),
+        "stored": (store.log_dir, 100),
+        "one": (store.log_dir / "orders", 0),
+    }
+    paths = {name: store.log_dir.with_name(f"{name}.db") for name in builds}
+    for name, (source, size) in builds.items():
+        inspect_db.build(source, paths[name], payload_bytes=size, jobs=1)
+    return paths, Site(paths, {name: source for name, (source, _) in builds.items()})
+
+
+def read_first_rows(connect, path, sql, count):
+    """Return the first rows, the number of calls of `payload()`, and the steps of SQLite."""
+    reads, steps = [], []
+
+    def payload(*place):
+        reads.append(place)
+        return b'{"cents": 5}'
+
+    with closing(connect(str(path))) as connection:
+        if connect is apsw.Connection:
+            connection.create_scalar_function("payload", payload, 3)
+        else:
+            connection.create_function("payload", 3, payload)
+        connection.execute("select * from build").fetchall()  # reading the schema takes steps too
+        connection.set_progress_handler(lambda: bool(steps.append(1)), 1)
+        return list(islice(connection.execute(sql), count)), len(reads), len(steps)
+
+
+@pytest.mark.parametrize("database", ["files", "stored", "one"])
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+@pytest.mark.parametrize(
+    "filters",
+    [
+        {},
+        BUSY_HOUR,
+        {"partition": 0, "key": "k1"},
+        {"partition": 39, **BUSY_HOUR},
+        {"text": "cents", "where": "cents", "value": 5, "field": "cents", **BUSY_HOUR},
+    ],
+    ids=",".join,
+)
+def test_the_first_rows_of_the_sql_do_not_wait_for_the_others(busy, database, order, filters):
+    paths, site = busy
+    document = site.json(address(database, "orders", order=order, **filters))
+    for connect in (sqlite3.connect, apsw.Connection):
+        rows, reads, steps = read_first_rows(connect, paths[database], document["sql"], 10)
+        assert [row[:2] for row in rows] == places(document)[:10]
+        assert reads <= 11  # sqlite3 fetches one row ahead
+        assert steps < 5000
 
 
 # -- stored payloads on the other pages of records ----------------------------------------------

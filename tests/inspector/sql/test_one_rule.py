@@ -313,9 +313,10 @@ def test_pages_take_their_notes_from_the_same_table(store):
         page = site.page(f"/-/cursus/a/transaction/{name}")
         assert ("no longer has the earlier states" in page) == (name == "old")
     for topic, names in (("orders", ["orders"]), ("whole", [])):
-        listed = site.json(f"/-/cursus/a/topic/{topic}/records.json?text=x&field=a")
-        typed = site.json("/a.json?" + urlencode({"sql": listed["sql"]}))
-        assert [named_in(it["notes"], "records") for it in (listed, typed)] == [names] * 2
+        for more in ("", "&order=newest", "&order=newest&since=2000-01-01"):
+            listed = site.json(f"/-/cursus/a/topic/{topic}/records.json?text=x&field=a{more}")
+            typed = site.json("/a.json?" + urlencode({"sql": listed["sql"]}))
+            assert [named_in(it["notes"], "records") for it in (listed, typed)] == [names] * 2
         assert ("no longer in the log" in site.page(f"/-/cursus/a/topic/{topic}")) == bool(names)
         page = site.page(f"/-/cursus/a/group/of-{topic}")
         assert ("whether the group had read them" in page) == bool(names)

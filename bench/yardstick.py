@@ -14,7 +14,7 @@ import asyncio
 import os
 import struct
 
-import google_crc32c
+from fastcrc.crc32 import iscsi as crc32c
 
 WINDOW = 1 << 20
 BATCH = 4096
@@ -139,7 +139,7 @@ def decode(data: bytes, at: int) -> tuple:  # type: ignore[type-arg]
 def copy_and_checksum(data: bytes, into: memoryview) -> int:
     """Copy bytes once, and compute their CRC32C. Every payload needs at least this work."""
     into[:] = data
-    return int(google_crc32c.value(data))
+    return crc32c(data)
 
 
 class Echo(asyncio.Protocol):
@@ -162,7 +162,7 @@ class Echo(asyncio.Protocol):
             if len(data) < 32 + size:
                 break
             frame, data = data[: 32 + size], data[32 + size :]
-            if frame[6] > 2 and google_crc32c.value(frame[32:]) != checksum:
+            if frame[6] > 2 and crc32c(frame[32:]) != checksum:
                 self._transport.abort()  # type: ignore[attr-defined]
             if size > 1 << 16:
                 self._kept = frame

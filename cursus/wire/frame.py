@@ -28,11 +28,11 @@ import struct
 from enum import IntEnum
 from typing import Final, TypeAlias
 
-import google_crc32c
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from cursus.formats.crc32c import crc32c
 from cursus.wire.compression import Compression, compress, decompress
 from cursus.wire.errors import WireError
 
@@ -299,7 +299,7 @@ def decode_payload(header: Header, data: bytes | bytearray | memoryview) -> byte
     ``decoded_length_mismatch``.
     """
     payload = bytes(data)
-    checksum = google_crc32c.value(payload)
+    checksum = crc32c(payload)
     if checksum != header.checksum:
         message = f"the payload has CRC32C {checksum:08x}, the header says {header.checksum:08x}"
         raise WireError("checksum_mismatch", message, position=0)
@@ -353,7 +353,7 @@ def encode_frame(
                 ENCODED_LENGTH_POSITION,
             )
     flags = 0 if kind in _NEGOTIATION else compression << 1 | 1
-    checksum = google_crc32c.value(payload)
+    checksum = crc32c(payload)
     header = _HEADER.pack(
         MAGIC, VERSION, kind, flags, command, status, request_id, encoded_size, size, checksum
     )

@@ -5,7 +5,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from google_crc32c import extend
+from fastcrc.crc32 import iscsi as crc32c
 from support.database_help import rows
 
 import inspect_db
@@ -31,7 +31,7 @@ def read_times(files: Mapping[str, bytes]) -> Iterator[tuple[bytes, Record, int 
                 break
             slot = find_slot(files.get(f"{name[:-4]}.crc", b""), int(name[-24:-4]), record.offset)
             before, crc, second, guard = slot or (0, 0, 0, 0)
-            is_intact = extend(before, frame) == crc and guard % 256 == len(frame) % 256
+            is_intact = crc32c(frame, before) == crc and guard % 256 == len(frame) % 256
             yield frame, record, second if is_intact and second else None
 
 

@@ -43,7 +43,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal
 
-import google_crc32c
 import msgspec
 from msgspec import field, structs
 
@@ -51,6 +50,7 @@ from cursus import layout
 from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import timestamps
+from cursus.formats.crc32c import crc32c
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json import schema as json_schema
 from cursus.formats.json.canonical import JsonError, Writable
@@ -646,6 +646,4 @@ def decode_manifest(data: bytes) -> JournalManifest:
         ) from None
     stored_checksum = values.pop("checksum")
     checksummed = canonical_json.encode_compact({**values, "checksum": 0})
-    return JournalManifest(
-        **values, checksum_ok=stored_checksum == google_crc32c.value(checksummed)
-    )
+    return JournalManifest(**values, checksum_ok=stored_checksum == crc32c(checksummed))

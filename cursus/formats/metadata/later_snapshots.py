@@ -26,8 +26,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from cursus.findings import FormatError
+from cursus.formats.crc32c import crc32c
 from cursus.formats.metadata.aggregate_files import VERSION_LENGTH, AggregateSnapshot
-from cursus.formats.segment.later_records import crc32c
 
 MAGIC: Final = b"CRSSNP2\n"
 CHECKSUM_BYTES: Final = 4
@@ -103,7 +103,7 @@ def _read_snapshot(
     data = read_bytes(position, length) if length <= remaining else b""
     if len(data) < length:
         raise _torn_error(position, remaining)
-    if crc32c(data[:payload_end]) != int.from_bytes(data[payload_end:], "big"):
+    if crc32c(memoryview(data)[:payload_end]) != int.from_bytes(data[payload_end:], "big"):
         raise _damaged_error("a snapshot does not match its checksum", position, length)
     return AggregateSnapshot(
         data[2:key_end], version, data[payload_start:payload_end], position, length

@@ -514,7 +514,7 @@ class _ColumnDecoder:
         self._require(only_checksum_left & (leader_epoch >= 0) & (times >= min_time))
         spans = map(slice, (self.start + _LENGTH_BYTES).tolist(), self.end.tolist())
         buffer = self.data.data  # a memoryview
-        records = map(bytes, map(buffer.__getitem__, spans))
+        records = map(buffer.__getitem__, spans)
         self._require(np.fromiter(map(checksum_matches, records), np.bool_, count))
         return ExtendedColumns(
             **{item.name: getattr(columns, item.name) for item in fields(columns)},

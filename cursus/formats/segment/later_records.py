@@ -28,10 +28,9 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import google_crc32c
-
 from cursus.findings import FormatError
 from cursus.formats import record as cdm2
+from cursus.formats.crc32c import crc32c
 from cursus.formats.record import Record
 from cursus.formats.record_fields import (
     FIELD_ENCODINGS,
@@ -93,12 +92,7 @@ class ExtendedRecord(Record, frozen=True, gc=False):
         return self.record_format != "CDM3"
 
 
-def crc32c(data: bytes) -> int:
-    """Return the CRC32C (Castagnoli) checksum. ``crc32c(b"123456789") == 0xE3069283``."""
-    return int(google_crc32c.value(data))
-
-
-def checksum_matches(data: bytes) -> bool:
+def checksum_matches(data: bytes | memoryview) -> bool:
     """Does a record end with the checksum of its other bytes?"""
     return len(data) >= 8 and int.from_bytes(data[-4:], "big") == crc32c(data[:-4])
 

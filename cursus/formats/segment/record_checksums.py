@@ -21,13 +21,13 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from io import BytesIO
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-from google_crc32c import extend
 from numpy.typing import NDArray
 
+from cursus.formats.crc32c import crc32c
 from cursus.formats.segment.frames import RecordFrames
 from cursus.formats.segment.text_column import Bytes, Int64s, UInt64s
 
@@ -71,24 +71,28 @@ def encode(
     second = second if 0 < second <= _U32 else 0
     if isinstance(frames, RecordFrames):
         lengths = np.diff(frames.start).tolist()
-        # This keeps only one frame at a time. A list of slices takes twice as long.
+        # For frames of a few hundred bytes, these copies are faster than slices of a memoryview.
         pieces: Any = map(BytesIO(frames.data.data).read, lengths)
     else:
         pieces, lengths = frames, map(len, frames)
     if (count := len(frames)) < _MIN_ARRAY_FRAMES:
         data = b""
         for offset, frame in enumerate(pieces, first):
-            crc = extend(before, frame)
+            crc = crc32c(frame, before)
             data += SLOT.pack(crc, second, _compute_guard(before, crc, second, offset, len(frame)))
             before = crc
         return data, before
-    crcs = np.fromiter(accumulate(pieces, extend, initial=before), np.uint64, count + 1)
+    chain = [before]
+    for frame in pieces:
+        before = crc32c(frame, before)
+        chain.append(before)
+    crcs = np.fromiter(chain, np.uint64, count + 1)
     sizes = np.diff(frames.start) if isinstance(frames, RecordFrames) else np.array([*lengths])
     offsets = np.arange(count, dtype=np.uint64) + np.uint64(first)
     slots = np.empty((count, 3), ">u4")
     slots[:, 0], slots[:, 1] = crcs[1:], second
     slots[:, 2] = _compute_guard(crcs[:-1], crcs[1:], second, offsets, sizes.astype(np.uint64))
-    return slots.tobytes(), int(crcs[-1])
+    return slots.tobytes(), before
 
 
 def encode_packed_header(log_bytes: int) -> bytes:
@@ -109,7 +113,7 @@ class Slot(NamedTuple):
         """Return the state of a frame, which may be the stored one or a copy."""
         if (self.guard ^ len(frame)) & 0xFF:
             return UNCHECKED
-        return INTACT if extend(self.before, frame) == self.crc else CHANGED
+        return INTACT if crc32c(frame, self.before) == self.crc else CHANGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,13 +145,12 @@ class Slots:
         states: States = has_slot.astype(np.int8)  # INTACT or UNCHECKED
         if not has_slot.any():
             return states
-        if extend(int(before[0]), data[starts[0] : starts[-1] + lengths[-1]]) == crc[-1]:
+        if crc32c(data[starts[0] : starts[-1] + lengths[-1]], int(before[0])) == crc[-1]:
             return states
         rows = np.flatnonzero(has_slot)
-        first, ends = starts[0], starts[rows] + lengths[rows]
-        slices = map(slice, (starts[rows] - first).tolist(), (ends - first).tolist())
-        frames = map(data[first : ends[-1]].tobytes().__getitem__, slices)
-        found = np.fromiter(map(extend, before[rows].tolist(), frames), np.uint64, len(rows))
+        slices = map(slice, starts[rows].tolist(), (starts[rows] + lengths[rows]).tolist())
+        frames = map(data.data.__getitem__, slices)
+        found = np.fromiter(map(crc32c, frames, before[rows].tolist()), np.uint64, len(rows))
         states[rows[found != crc[rows]]] = CHANGED
         return states
 
@@ -201,7 +204,7 @@ class ChecksumFile:
             before, crc, _, _ = _TWO_SLOTS.unpack(slots)
         else:
             before, crc = self.read_crc_before(first), self.read_crc_before(first + count)
-        return bool(extend(before, data) == crc)
+        return bool(crc32c(data, before) == crc)
 
     def count_slots(self, first: int, count: int) -> int:
         """Count the right guards of consecutive offsets in a file that is not packed."""

@@ -20,10 +20,11 @@ from dataclasses import dataclass
 from typing import Final, Literal, cast
 
 from cursus.findings import FormatError
+from cursus.formats.crc32c import crc32c
 from cursus.formats.record import MAGIC, Record, decode, unsupported_format_error
 from cursus.formats.record_fields import FIELDS, FieldReader
 from cursus.formats.segment import later_records, older_records
-from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord, crc32c
+from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord
 
 __all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
 

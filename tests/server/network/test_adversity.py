@@ -10,8 +10,8 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-import google_crc32c
 import pytest
+from fastcrc.crc32 import iscsi as crc32c
 from support.batches import batch
 from support.transports import Transport
 
@@ -154,7 +154,7 @@ def test_compression_does_not_bypass_the_memory_limit(broker: RunningBroker) -> 
         packed = gzip.compress(payload)
         assert len(packed) < 4096
         header = bytearray(client.wire.request(Command.PUBLISH, payload)[1][0])
-        header[20:] = struct.pack(">III", len(packed), len(payload), google_crc32c.value(packed))
+        header[20:] = struct.pack(">III", len(packed), len(payload), crc32c(packed))
         client.socket.sendall(header + packed)
         with pytest.raises((EOFError, ConnectionResetError)):
             client.reply()

@@ -35,6 +35,7 @@ _FOLDERS: WeakKeyDictionary[pytest.Config, dict[Path, Path]] = WeakKeyDictionary
 #: The cases that the command line names by their ID or their ``case.json``.
 _NAMED: WeakKeyDictionary[pytest.Config, list[Path]] = WeakKeyDictionary()
 _BROKERS: WeakKeyDictionary[pytest.Item, Broker] = WeakKeyDictionary()
+_PACKAGES = ("cursus", "inspect_db")
 _UPDATED = "cursus_updated"
 _NOT_CHECKED = "cursus_not_checked"
 _NOTES = "cursus_notes"
@@ -42,8 +43,22 @@ _SHOWN_LOG_LINES = 200
 _PYTEST = getattr(pytest, "version_tuple", (6,))
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def _exempt_packages_from_rewriting(plugins: pytest.PytestPluginManager) -> None:
+    """Let Python import our packages from the bytecode that pip has written.
+
+    pytest rewrites the assertions in every package of a plugin's distribution, and compiling ours
+    takes seconds in each new environment. It has no public way to decline: a module that has the
+    marker for this in its docstring is still compiled. If the private names change, this function
+    does nothing. It runs before any ``conftest.py``, which can therefore register them again.
+    """
+    marked = getattr(getattr(plugins, "rewrite_hook", None), "_must_rewrite", None)
+    if isinstance(marked, set):
+        marked.difference_update(_PACKAGES)
+
+
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     """Add ``--cursus-cases``, ``--cursus-update`` and the setting ``cursus_cases``."""
+    _exempt_packages_from_rewriting(pluginmanager)  # no other hook is called this early
     text = "run one test for each Cursus regression case in this directory"
     parser.getgroup("cursus").addoption(
         "--cursus-cases", action="append", default=[], metavar="DIR", help=f"{text} (repeatable)"
@@ -185,7 +200,7 @@ def _has_cases(config: pytest.Config) -> bool:
 
 def _require_inspector() -> None:
     """Raise a usage error if a module of the user's project shadows one of our packages."""
-    for name in ("cursus", "inspect_db"):
+    for name in _PACKAGES:
         spec = find_spec(name)
         if spec is not None and spec.submodule_search_locations is None:
             raise pytest.UsageError(

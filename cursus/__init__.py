@@ -3,6 +3,8 @@
 This module exports the same names as the official client (the distribution ``cursus-client``), so
 that existing programs continue to work. New programs should use :mod:`cursus.client`. Each name is
 imported on first use, so that importing ``cursus`` is fast.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported before it starts.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@
         print(database.judgement.verdict)
         for row in database.query("unread", group="billing").rows:
             print(row)
+
+PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported before it starts.
 """
 
 from __future__ import annotations

@@ -28,8 +28,9 @@ from cursus.findings import Finding, finding
 from cursus.formats.recovery import checksum_list
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.losses import BACKUP_CHANGED
+from cursus.replay.losses import find_backup_change as find_backup_change
 
-_CODE: Final = "backup_checksum_mismatch"
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_LISTED_PATHS: Final = 1000
 #: A file of these classes may be added to a backup, because no broker takes data from it.
@@ -67,13 +68,6 @@ def _summarize(evidence: Evidence, mismatches: Iterator[Finding]) -> Finding | N
     return replace(first, detail={"changed": paths if len(paths) <= _MAX_LISTED_PATHS else None})
 
 
-def find_backup_change(findings: Iterable[Finding]) -> Finding | None:
-    """Return the checksum finding of a modified backup on which no broker has run, if any."""
-    return next(
-        (item for item in findings if item.code == _CODE and "changed" in item.detail), None
-    )
-
-
 def may_fail_checksum(findings: Iterable[Finding], path: str) -> bool:
     """Return whether a modified backup may differ from its list at or below ``path``."""
     if (item := find_backup_change(findings)) is None:
@@ -85,14 +79,14 @@ def may_fail_checksum(findings: Iterable[Finding], path: str) -> bool:
 def is_intact(evidence: Evidence) -> bool:
     """Return whether the directory has a checksum list, and all its files match it."""
     has_list = evidence.get(layout.CHECKSUM_LIST) is not None
-    return has_list and all(item.code != _CODE for item in evidence.walk_findings)
+    return has_list and all(item.code != BACKUP_CHANGED for item in evidence.walk_findings)
 
 
 def is_verified(evidence: Evidence, path: str) -> bool:
     """Return whether the directory has a checksum list and this file is known to match it."""
     if evidence.get(layout.CHECKSUM_LIST) is None:
         return False
-    mismatches = [item for item in evidence.walk_findings if item.code == _CODE]
+    mismatches = [item for item in evidence.walk_findings if item.code == BACKUP_CHANGED]
     return not mismatches or (
         find_backup_change(mismatches) is not None and not may_fail_checksum(mismatches, path)
     )
@@ -162,7 +156,7 @@ def _report_unreadable(path: str, error: Exception) -> Finding:
 
 
 def _report_mismatch(path: str, message: str) -> Finding:
-    return finding(_CODE, path, message=message)
+    return finding(BACKUP_CHANGED, path, message=message)
 
 
 def _read_chunks(evidence: Evidence, path: str) -> Iterator[bytes]:

@@ -17,7 +17,7 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.console.name_lists import join_first
-from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_preserving_atime
 from cursus.layout import FileKind
 

@@ -33,6 +33,7 @@ from typing import Final, NamedTuple, Self
 
 from cursus import layout
 from cursus.evidence.checksums import find_first_mismatch
+from cursus.evidence.errors import LogDirectoryError as LogDirectoryError
 from cursus.evidence.fs.entry_findings import (
     report_concurrent_change,
     report_unreadable,
@@ -69,19 +70,6 @@ _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
 #: one. This does not apply to logs, indexes and the manifest.
 _REPLACED_BY_BROKER: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
-
-
-class LogDirectoryError(Exception):
-    """The log directory itself cannot be examined.
-
-    ``code`` is ``log_dir_blank``, ``log_dir_unreadable`` or ``log_dir_not_real_directory``
-    (docs/spec/manifest.md, section 3.2). ``target`` is the target of a symbolic link.
-    """
-
-    def __init__(self, code: str, message: str, target: str = "") -> None:
-        super().__init__(message)
-        self.code = code
-        self.target = target
 
 
 def _is_path_below_root(path: str) -> bool:

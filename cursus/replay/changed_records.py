@@ -21,9 +21,9 @@ from cursus.formats.segment.record_checksums import INTACT, ChecksumFile, Slots,
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan, Visit
+from cursus.replay.losses import RECORD_CHANGED as RECORD_CHANGED
 from cursus.replay.verdicts import startup_step_of_log
 
-RECORD_CHANGED: Final = "record_changed"
 #: What a running broker logs after the names of changed records.
 CHANGED_ADVICE: Final = (
     "The broker does not serve a changed record, so consumers fail when they reach it. Run "

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from cursus import layout
 from cursus.console.terminal import format_quantity
 from cursus.findings import STEP_NAMES, Finding, Step, finding
-from cursus.replay.plan import Plan
 from cursus.replay.verdicts import JOURNAL_STEP, StepOutcome
+
+if TYPE_CHECKING:  # every query imports this module, and most need no NumPy
+    from cursus.replay.plan import Plan
 
 #: The codes of the findings that say why the input is partial: it is one topic directory, saved
 #: JSON output of ``cursus-storage``, or an incremental archive.

@@ -24,10 +24,8 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
-from cursus.evidence.checksums import find_backup_change
 from cursus.findings import Finding
-from cursus.replay.changed_records import RECORD_CHANGED
-from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
+from cursus.replay.losses import RECORD_CHANGED, SIGN_CODES, find_backup_change, find_signs_of_loss
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name

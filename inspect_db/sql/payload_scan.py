@@ -22,7 +22,6 @@ from typing import Final
 
 from cursus.findings import FormatError
 from cursus.formats.metadata import journal as journal
-from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import (
     EvidenceReader,
     Excerpt,
@@ -335,9 +334,8 @@ def _journal_payloads(
             if journal.checksum(frame) != int.from_bytes(excerpt.data[end : end + 4], "big"):
                 raise _changed_error(excerpt, position)
             try:
-                # Profile B accepts every known version of the payload.
                 records = journal.list_records_of_frame(
-                    journal.decode(frame, versions=VERSIONS["B"])
+                    journal.decode(frame, versions=journal.KNOWN_VERSIONS)
                 )
             except FormatError:
                 raise _changed_error(excerpt, position) from None

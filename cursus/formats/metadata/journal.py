@@ -66,6 +66,8 @@ _U32: Final = struct.Struct(">I")
 PAYLOAD_START: Final = b'{"version":'
 MAX_WATERMARK: Final = 2**63
 VERSION: Final = 1
+#: The payload versions of this release and of the later ones.
+KNOWN_VERSIONS: Final = frozenset({1, 2, 3})
 #: States in which a transaction needs no more work, and can expire.
 FINISHED: Final = frozenset({"committed", "aborted"})
 

@@ -43,7 +43,7 @@ LATER_RELEASES: Final = "B"
 #: The payload versions that a broker reads, by profile.
 VERSIONS: Final[Mapping[Profile, frozenset[int]]] = {
     THIS_RELEASE: frozenset({1}),
-    LATER_RELEASES: frozenset({1, 2, 3}),
+    LATER_RELEASES: journal_format.KNOWN_VERSIONS,
 }
 STATES: Final[Mapping[Profile, frozenset[str]]] = {
     THIS_RELEASE: frozenset({"open", "committing", "committed", "aborted"}),

@@ -13,7 +13,9 @@ import click
 import pytest
 from click.testing import CliRunner
 from server.running import free_port
+from support.lost_data import build_orders
 
+import inspect_db
 from inspect_db.cli.completion import VARIABLE, print_completions
 from inspect_db.cli.program import cli, run
 
@@ -53,9 +55,8 @@ def test_the_help_of_each_command_has_an_example_that_its_options_allow(
         command.make_context(arguments[0], rest)  # raises for a wrong option
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("words", [["--help"], ["nosuch"], ["verdict"], ["build", "--help"]])
-def test_help_and_a_usage_error_read_nothing_that_takes_long(words: list[str]) -> None:
+def run_and_list_imports(*words: str) -> tuple[str, set[str]]:
+    """The output of a command in a new process, and the packages that it has imported."""
     program = (
         "import sys; from inspect_db.cli.program import run; run(sys.argv[1:]); "
         "print(*sorted({name.partition('.')[0] for name in sys.modules}))"
@@ -63,9 +64,30 @@ def test_help_and_a_usage_error_read_nothing_that_takes_long(words: list[str]) -
     result = subprocess.run(
         [sys.executable, "-c", program, *words], capture_output=True, text=True, check=True
     )
-    loaded = set(result.stdout.splitlines()[-1].split())
+    output, _, packages = result.stdout.rstrip().rpartition("\n")
+    return output, set(packages.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [["--help"], ["nosuch"], ["verdict"], ["build", "--help"]])
+def test_help_and_a_usage_error_read_nothing_that_takes_long(words: list[str]) -> None:
+    _, loaded = run_and_list_imports(*words)
     assert "click" in loaded
     assert not loaded & {"numpy", "apsw", "msgspec", "sqlalchemy", "rich", "yaml", "asyncio"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_query_that_reads_no_payload_imports_no_numpy(tmp_path: Path, is_damaged: bool) -> None:
+    log_dir, database = tmp_path / "logs", str(tmp_path / "broker.db")
+    build_orders(log_dir, committed=1)
+    if is_damaged:  # a query then explains which findings limit its answer
+        next(log_dir.glob("orders/*.log")).write_bytes(b"damage" * 20)
+    inspect_db.build(log_dir, database)
+    for words, expected in (["--sql", "select 1 as one"], "one"), (["unread"], "orders"):
+        output, loaded = run_and_list_imports("query", database, *words)
+        assert expected in output
+        assert "numpy" not in loaded
 
 
 def test_a_day_is_the_moment_at_which_it_begins(tmp_path: Path) -> None:

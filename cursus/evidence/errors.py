@@ -1,0 +1,16 @@
+"""The error for a log directory as a whole. Unlike ``directory``, this module needs no NumPy."""
+
+from __future__ import annotations
+
+
+class LogDirectoryError(Exception):
+    """The log directory itself cannot be examined.
+
+    ``code`` is ``log_dir_blank``, ``log_dir_unreadable`` or ``log_dir_not_real_directory``
+    (docs/spec/manifest.md, section 3.2). ``target`` is the target of a symbolic link.
+    """
+
+    def __init__(self, code: str, message: str, target: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+        self.target = target

@@ -451,7 +451,13 @@ def _epoch_rows(
 def _loss_rows(summaries: Summaries) -> Iterator[Row]:
     """Pairs of consecutive commits whose second one is lower, of a new epoch, or missing."""
     for (group, topic), losses in summaries.losses.items():
-        for partition, before, after in losses:
+        # A group can move back from one offset several times, which the table's key cannot tell
+        # apart. The lowest commit is the largest loss.
+        largest = {
+            (partition, before.epoch, before.offset, after.epoch): (partition, before, after)
+            for partition, before, after in sorted(losses, key=lambda it: -(it[2].offset or 0))
+        }
+        for partition, before, after in largest.values():
             yield {
                 "group_name": group,
                 "topic": topic,

@@ -2,6 +2,8 @@
 
 import os
 
+from support.database_help import rows
+from support.growing_stores import Store
 from support.released_databases import recorded_json, released_database
 from support.topic_epochs import World
 
@@ -101,3 +103,13 @@ def test_a_database_of_the_last_schema_gets_the_column_and_keeps_its_values():
     assert rows == recorded["queries"]["offset_losses"]["rows"]
     with read_connection(str(path)) as connection:
         assert digest.digest(connection) == recorded["digest"]
+
+
+def test_a_group_can_move_back_twice_from_the_same_offset(tmp_path):
+    store = Store()
+    store.add_topic("orders", 1, 10)
+    store.register("billing", "orders", 1)
+    for offset in (10, 5, 10, 3, 10, 7):
+        store.commit("billing", "orders", [offset])
+    sql = "select offset_before, offset_after, cause from offset_losses"
+    assert rows(store.build(tmp_path), sql) == [(10, 3, "moved_back")]

@@ -49,6 +49,7 @@ GROUPS: Final = (
     "fleet",
     "checksums",
     "times",
+    "growth",
 )
 
 

@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -151,14 +152,14 @@ def write_events(log_dir: Path, keys: Sequence[bytes], versions: int, topic: str
                 home.append([event])
 
 
-def _transactions(log_dir: Path, count: int) -> None:
+def _transactions(log_dir: Path, count: int, ids: int = IDS) -> None:
     """Committed transactions of three records with one key. The journal has the last of each ID."""
-    names = [f"writer-{number}" for number in range(IDS)]
+    names = [f"writer-{number}" for number in range(ids)]
     producers = [f"txn-{hashlib.sha256(name.encode()).hexdigest()[:16]}" for name in names]
     last: dict[str, tuple[int, list[Record]]] = {}
     with _topic(log_dir, TOPIC) as partitions:
         for number in range(count):
-            epoch, owner = divmod(number, IDS)
+            epoch, owner = divmod(number, ids)
             key, name = b"key-%d" % (number * 7919 % 50_021), names[owner]
             records = [
                 Record(
@@ -238,6 +239,7 @@ KINDS: Final[dict[str, Callable[[Path, int], None]]] = {
     "events": _events,
     "streams": _streams,
     "transactions": _transactions,
+    "one-id": partial(_transactions, ids=1),
 }
 
 

@@ -112,8 +112,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
         restrict(copy, replace(coverage, tables=coverage.tables | filled_tables))
     elif message := why_no_staged_records(copy):
         replace_with_failing_view(copy, "staged_records", message)
-    copy.pragma("analysis_limit", 1000)
-    copy.execute("analyze")
+    copy.execute(read_sql_script("load", "statistics.sql")).fetchall()
 
 
 def _drop_views(copy: apsw.Connection, views: set[str]) -> None:

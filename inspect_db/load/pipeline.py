@@ -223,7 +223,7 @@ class _BuildAttempt:
         connection.execute(read_sql_script("load", "totals.sql"))
         connection.execute(read_sql_script("load", "stalls.sql"))
         connection.execute("commit")
-        _gather_statistics(connection)
+        connection.execute(read_sql_script("load", "statistics.sql")).fetchall()
         return BuildResult(
             path=self.target,
             verdict=plan.verdict,
@@ -371,15 +371,6 @@ def create_schema(connection: apsw.Connection) -> None:
     connection.execute(f"pragma user_version = {SCHEMA_VERSION}")
     for _, text in schema_scripts():
         connection.execute(text)
-
-
-def _gather_statistics(connection: apsw.Connection) -> None:
-    """Let SQLite store how many rows a segment, a partition and a group typically have.
-
-    Without these statistics, SQLite reads all records for a query about one partition.
-    """
-    connection.execute("pragma analysis_limit = 1000")
-    connection.execute("analyze")
 
 
 def load_plan(

@@ -216,7 +216,10 @@ def segments(store, size):
 
 
 def orphan(store, size):
-    store.add_topic("orders", 2, 4 * size)
+    """Idle topics make the average segment small."""
+    store.add_topic("orders", 2, 10 * size)
+    for number in range(size // 2):
+        store.add_topic(f"idle-{number}", 1, 1)
     store.orphans["orders-copy"] = "orders"
     _add_reader(store, "billing", "orders", 2)
 

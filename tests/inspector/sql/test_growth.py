@@ -21,9 +21,6 @@ pytestmark = pytest.mark.slow
 
 LIBRARIES = {apsw.Connection: apsw.sqlite_lib_version(), sqlite3.connect: sqlite3.sqlite_version}
 SIZE = 60
-#: SQLite can choose another linear plan for the larger store, which may multiply a small number of
-#: steps. A quadratic plan takes at least this many there.
-FEW_STEPS = (4 * SIZE) ** 2
 MAX_STEPS = 30_000_000
 #: A value for each parameter of the named queries. Stores that lack it give an empty result.
 ARGUMENTS = {
@@ -86,6 +83,9 @@ JOINS = {
     "an orphan's keys that its topic lacks": """
         records as o left join records as r on r.topic = 'orders' and r.key = o.key
         where o.topic = 'orders-copy' and r.key is null""",
+    "an orphan's keys that are not in its topic": """
+        records where topic = 'orders-copy'
+        and key not in (select key from records where topic = 'orders' and key is not null)""",
     "an orphan's offsets that its topic lacks": """
         records as o where topic = 'orders-copy' and not exists (
             select 1 from records as r where r.topic = 'orders'
@@ -120,11 +120,11 @@ def list_statements():
 
 
 @contextmanager
-def open_both_sizes(shape, connect):
+def open_both_sizes(shape, connect, size=SIZE):
     with ExitStack() as stack:
         connections = []
-        for size in (SIZE, 4 * SIZE):
-            path = build_database(shape, size)
+        for factor in (1, 4):
+            path = build_database(shape, factor * size)
             connections.append(stack.enter_context(closing(connect(path))))
             connections[-1].execute("attach ? as backup", (path,))
         yield connections
@@ -154,21 +154,30 @@ def measure(connection, sql, values=(), limit=MAX_STEPS):
     return steps, rows
 
 
+def find_too_slow(statements, shape, connect, size):
+    """The statements that grow too fast from this size to the next, with their steps."""
+    too_slow = {}
+    with open_both_sizes(shape, connect, size) as (small, large):
+        for name, statement in statements.items():
+            more_steps, more_rows = measure(large, *statement)
+            if more_steps < (4 * size) ** 2:  # too few for any quadratic plan
+                continue
+            steps, rows = measure(small, *statement)
+            # A result can grow faster than the data, as the pairs in `copies` do.
+            allowed = 6 * steps * (max(1, more_rows / rows / 4) if rows else 1)
+            if more_steps > min(allowed, MAX_STEPS):
+                too_slow[name] = steps, more_steps
+    return too_slow
+
+
 @pytest.mark.parametrize("shape", SHAPES)
 def test_no_statement_is_quadratic(shape):
-    too_slow = []
+    statements = list_statements()
     for connect, version in LIBRARIES.items():
-        with open_both_sizes(shape, connect) as (small, large):
-            for name, statement in list_statements().items():
-                more_steps, more_rows = measure(large, *statement)
-                if more_steps < FEW_STEPS:
-                    continue
-                steps, rows = measure(small, *statement)
-                # A result can grow faster than the data, as the pairs in `copies` do.
-                allowed = 6 * steps * (max(1, more_rows / rows / 4) if rows else 1)
-                if more_steps > min(allowed, MAX_STEPS):
-                    too_slow.append(f"{name}, SQLite {version}: {steps:,} and {more_steps:,} steps")
-    assert not too_slow, "\n".join(too_slow)
+        too_slow = find_too_slow(statements, shape, connect, SIZE)
+        # SQLite can choose another linear plan for the larger store. That happens only once.
+        if suspects := {name: statements[name] for name in too_slow}:
+            assert not find_too_slow(suspects, shape, connect, 4 * SIZE), f"SQLite {version}"
 
 
 @pytest.mark.parametrize(

@@ -47,8 +47,9 @@ def test_records_with_different_headers_come_in_the_order_of_their_log(view, tmp
     """The statement behind "Open in SQL" has no `order by`, which would read all payloads."""
     store = Store()
     store.add_topic("orders", 1)
-    for number in range(2000):
+    for number in range(300):
         store.append("orders", 0, Record(event_type=b"type-%d" % (number % 2)))
-    sql = f"select record_offset, event_type from {view} where topic = 'orders' limit 4"
-    rows = database_help.rows(store.build(tmp_path), sql)
-    assert [offset for offset, _ in rows] == [0, 1, 2, 3]
+    sql = f"select record_offset, event_type from {view} where topic = 'orders'"
+    with closing(open_database(store.build(tmp_path))) as connection:
+        rows = connection.execute(sql).fetchall()
+    assert [offset for offset, _ in rows] == [*range(300)]

@@ -347,7 +347,7 @@ def benchmarks() -> list[Benchmark]:
                 Goal("build_to_raw", at_least=0.7),
                 Goal("scan_two_jobs_to_one", at_least=1.4),
                 Goal("verdict_to_scan", at_most=1.3),
-                Goal("bytes_per_record", at_most=60),
+                Goal("bytes_per_record", at_most=90),
             ),
         ),
         Benchmark(

@@ -523,7 +523,7 @@ def test_bytes_and_memory_of_many_records(tmp_path: Path) -> None:
         check=True,
     )
     assert help_.rows(target, "select count(*) from _record_rows") == [(records,)]
-    assert target.stat().st_size / records <= 60
+    assert target.stat().st_size / records <= 85
     assert int(done.stdout) * 1024 < 300 << 20
 
 

@@ -59,6 +59,9 @@ JOINS = {
     "transactions to their records by offset": """
         transaction_partitions as t join records as r using (topic, partition)
         where r.record_offset between t.first_offset and t.last_offset""",
+    "transactions to their committed records by offset": """
+        transaction_partitions as t join committed_records as r using (topic, partition)
+        where r.record_offset between t.first_offset and t.last_offset""",
     "transactions to their markers": """
         transaction_partitions as t join records as r using (topic, partition)
         where r.record_offset = t.marker_offset""",
@@ -78,6 +81,9 @@ JOINS = {
     "an orphan to its topic by key": f"records as o join records as r using (key) where {_ORPHAN}",
     "an orphan to its topic by partition and key": f"""
         records as o join records as r using (partition, key) where {_ORPHAN}""",
+    "an orphan to its topic by partition and key, both committed": f"""
+        committed_records as o join committed_records as r using (partition, key)
+        where {_ORPHAN}""",
     "an orphan to its topic by offset": f"""
         records as o join records as r using (partition, record_offset) where {_ORPHAN}""",
     "an orphan's keys that its topic lacks": """

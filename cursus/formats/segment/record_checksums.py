@@ -184,7 +184,8 @@ class ChecksumFile:
     def _read(self, length: int, position: int) -> bytes:
         """Read bytes, with zeros before the start of the file and after its end."""
         if position < 0:
-            return bytes(-position) + self._read(length + position, 0)
+            zeros = min(-position, length)
+            return bytes(zeros) + self._read(length - zeros, 0)
         try:
             data = self._pread(length, position) if position < self._size else b""
         except OSError:

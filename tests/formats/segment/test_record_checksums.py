@@ -91,3 +91,9 @@ def test_a_damaged_file_accuses_no_record(data, frames):
         damaged += (data[:at], data[at:], bytes(at) + data[at:], data[:at] + rng.randbytes(40))
     for content in damaged:
         assert CHANGED not in check(content, frames)
+
+
+def test_the_first_record_continues_from_zero():
+    file = open_bytes(SLOTS)
+    assert file.read_crc_before(1000) == 0
+    assert file.confirms(b"".join(FRAMES.values()), 1000, 3)

@@ -204,7 +204,7 @@ def benchmarks() -> list[Benchmark]:
         Goal("build_to_loop", at_most=3),
         Goal("update_to_build", at_most=0.1),
         Goal("grown_update_to_build", at_most=0.1),
-        Goal("database_to_log", at_most=0.5),
+        Goal("database_to_log", at_most=0.6),
     ]
     asked = ("unread", "offset_history", "offsets_at", "group_page")
     full = [

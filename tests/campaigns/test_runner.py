@@ -20,7 +20,7 @@ from campaigns.simulation.run import Report
 from campaigns.soak import campaign as soak
 
 TOY = """
-import os, signal, sys
+import os, signal, sys, time
 match sys.argv[1:]:
     case ["fail", *seeds]:
         for seed in seeds:
@@ -35,7 +35,8 @@ match sys.argv[1:]:
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
                 os.write(os.open(fifo, os.O_WRONLY), b"x")
             signal.alarm(60)
-            signal.pause()
+            while True:  # Python would miss a signal that arrives just before one long wait
+                time.sleep(0.1)
         finally:
             print("cleaned up")
     case words:

@@ -37,7 +37,8 @@ def sleep(parent=None):
     if "grace" in os.environ["WAY"]:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("cleaned up"))
     (parent or processes.connect_to_parent(60 * ("grace" in os.environ["WAY"]))).send("asleep")
-    time.sleep(600)
+    for _ in range(6000):  # Python would miss a signal that arrives just before one long wait
+        time.sleep(0.1)
 
 def be_killed():
     if os.environ["WAY"] == "fork":

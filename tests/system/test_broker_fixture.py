@@ -146,7 +146,8 @@ def test_waits(cursus_broker):
         time.sleep(600)
         os._exit(0)
     print(copy, cursus_broker.address.split(":")[1], flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # Python would miss a signal that arrives just before one long wait
+        time.sleep(0.1)
 """
 
 

@@ -48,7 +48,8 @@ def from_handler():
     else:
         signal.signal(signal.SIGTERM, stop)
     take_orders(shop)
-    time.sleep(600)
+    for _ in range(6000):  # Python would miss a signal that arrives just before one long wait
+        time.sleep(0.1)
 
 
 def from_thread():

@@ -37,8 +37,10 @@ def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> Bui
     ``log_dir`` can also be an archive, a topic directory, a JSON report, or a list of reports.
     ``options`` are fields of :class:`inspect_db.load.BuildOptions`. ``as_of`` defaults to
     the current time, and can be a ``datetime`` with a time zone. ``config`` can be the path of a
-    broker's configuration file. The result has the ``verdict`` and the number of ``records``.
-    Its ``notes``, which are also logged, say if the old database was ``kept`` under another name.
+    broker's configuration file. ``history`` is the path of a series of backups, a backup or an
+    archive, or a list of such paths. The result has the ``verdict`` and the number of ``records``.
+    Its ``notes``, which are also logged, say if the old database was ``kept`` under another name,
+    and which backups were left out.
     Raises :class:`inspect_db.failure.Failure`.
     """
     import logging

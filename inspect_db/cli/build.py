@@ -16,6 +16,7 @@ from inspect_db.cli.options import (
     as_of_option,
     config_option,
     evidence_argument,
+    history_option,
     output_option,
     records_option,
 )
@@ -57,6 +58,7 @@ force_option = click.option(
     is_flag=True,
     help="Update DATABASE. Read only the data that has changed.",
 )
+@history_option
 @force_option
 @as_of_option
 @config_option
@@ -71,6 +73,7 @@ def command(
     force: bool,
     config: StartupConfig,
     as_of: int,
+    history: tuple[str, ...] = (),
 ) -> None:
     """Load LOG_DIR into a SQLite database.
 
@@ -84,13 +87,15 @@ def command(
     includes transaction markers and the broker's internal records.
 
     \b
-    Example:
+    Examples:
       inspect-db build /var/lib/cursus -o broker.db
+      inspect-db build /var/lib/cursus -o broker.db --history /var/backups/cursus/nightly
     """
     from inspect_db.check.judgement import read_headline, read_release
     from inspect_db.db.database import read_connection
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
+    from inspect_db.sql.backup_history import summarize_history
 
     options = BuildOptions(
         as_of,
@@ -101,6 +106,7 @@ def command(
         jobs=jobs,
         update=update,
         force=force,
+        history=history,
     )
     result = build(log_dir, output, options)
     with read_connection(output) as connection:
@@ -112,6 +118,7 @@ def command(
             if coverage := coverage_of(connection):
                 print_message(f"note: {coverage.note}")
         breakdown = _describe_records(connection, result.records)
+        history_summary = summarize_history(connection)
     if rebuild_reason := result.full:
         print_message(f"{output} was rebuilt from scratch, because {rebuild_reason}.")
     bytes_read = f"; {result.scanned:,} bytes of logs read" if update else ""
@@ -121,6 +128,8 @@ def command(
     )
     if breakdown:
         print_message(breakdown)
+    if history_summary:
+        print_message(history_summary.describe())
     for note in result.notes:
         print_message(note)
     if result.changed:

@@ -13,7 +13,14 @@ from click.shell_completion import CompletionItem
 
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
-from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
+from inspect_db.cli.options import (
+    PATH,
+    attach_option,
+    check_history_applies,
+    evidence_option,
+    history_option,
+    parse_parameters,
+)
 from inspect_db.cli.output import Format, format_options, print_message, write_query_result
 from inspect_db.cli.queries import complete_query_name, find_query
 from inspect_db.failure import Failure
@@ -81,6 +88,7 @@ def _require_database_first(database: str, name: str | None) -> None:
 )
 @attach_option
 @evidence_option
+@history_option
 @format_options
 def command(
     database: str,
@@ -90,6 +98,7 @@ def command(
     attached: tuple[str, ...],
     evidence: str | None,
     form: Format,
+    history: tuple[str, ...] = (),
 ) -> None:
     """Run a named query, or any SQL, on a database.
 
@@ -115,6 +124,7 @@ def command(
         _require_database_first(database, name)
     if (name is None) == (sql is None):
         raise click.UsageError("pass either the name of a query or --sql")
+    check_history_applies(history, database)
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
     from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
@@ -123,7 +133,7 @@ def command(
     query: AnyQuery = sql or ""
     if name is not None:
         query = find_query(name, machine_readable=machine_readable)
-    with QuerySource(database, evidence, parse_parameters(attached)) as source:
+    with QuerySource(database, evidence, parse_parameters(attached), history) as source:
         connection = source.connect(query)
         if form in {"json", "csv"}:
             write_query_result(run_query(connection, query, values), form)

@@ -29,13 +29,21 @@ class QuerySource(ExitStack):
 
     Payloads would make a temporary database as large as the log directory, so it gets them only
     when a query reads them. ``evidence`` is the log directory from which SQL functions read
-    records, and ``attached`` maps SQL names to other databases.
+    records, and ``attached`` maps SQL names to other databases. ``history`` adds the commits in
+    backups to a temporary database.
 
     Every method can raise :class:`Failure`.
     """
 
-    def __init__(self, input_path: str, evidence: str | None, attached: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        input_path: str,
+        evidence: str | None,
+        attached: Mapping[str, str],
+        history: tuple[str, ...] = (),
+    ) -> None:
         super().__init__()
+        self._history = history
         self._input_path = input_path
         self._evidence = evidence
         self._attached = attached
@@ -73,11 +81,12 @@ class QuerySource(ExitStack):
         now = timestamps.from_unix_ns(time.time_ns())
         payload_bytes = MAX_STORED_PAYLOAD_BYTES if with_payloads else 0
         try:
-            result = build(
-                source, path, BuildOptions(now, records="all", payload_bytes=payload_bytes)
-            )
+            options = BuildOptions(now, payload_bytes=payload_bytes, history=self._history)
+            result = build(source, path, options)
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
+        for note in result.notes:
+            print_message(note)
         if result.changed:
             print_message(
                 "warning: files changed while they were read, so results mix two moments in time"

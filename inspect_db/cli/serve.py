@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from inspect_db.cli.options import PATH
+from inspect_db.cli.options import PATH, check_history_applies, history_option
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
 
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     type=PATH,
     help="Also serve this database of a backup, and show what a restore would change.",
 )
+@history_option
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
     "--port",
@@ -68,6 +69,7 @@ def command(
     base_url: str,
     allowed_names: tuple[str, ...] = (),
     compare_with: str | None = None,
+    history: tuple[str, ...] = (),
 ) -> None:
     """Show a database in a browser, with Datasette.
 
@@ -91,6 +93,7 @@ def command(
     """
     if not (base_url.startswith("/") and base_url.endswith("/")):
         raise click.UsageError("--base-url must begin and end with /")
+    check_history_applies(history, database[0])
     from inspect_db.datasette import server
 
     require_module("datasette")
@@ -107,7 +110,7 @@ def command(
     local_payloads_only = evidence is None and is_local and server.has_records(database)
     if local_payloads_only:
         evidence = database[0]
-    with server.open_or_build(database, evidence) as path:
+    with server.open_or_build(database, evidence, history) as path:
         server.check(path, evidence)
         if local_payloads_only:
             print_message(

@@ -17,7 +17,14 @@ import click
 
 from cursus.console.display import safe_text
 from cursus.formats.user_text import read_user_lines
-from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
+from inspect_db.cli.options import (
+    PATH,
+    attach_option,
+    check_history_applies,
+    evidence_option,
+    history_option,
+    parse_parameters,
+)
 from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_query_result
 from inspect_db.cli.queries import describe_query, find_query, list_queries
 from inspect_db.failure import Failure
@@ -61,7 +68,10 @@ _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\
 @click.argument("database", type=PATH)
 @attach_option
 @evidence_option
-def command(database: str, attached: tuple[str, ...], evidence: str | None) -> int:
+@history_option
+def command(
+    database: str, attached: tuple[str, ...], evidence: str | None, history: tuple[str, ...] = ()
+) -> int:
     """Open a read-only SQL shell on a database.
 
     The Tab key completes tables, columns and queries. `.help` lists the commands
@@ -76,7 +86,8 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     """
     from inspect_db.cli.query_source import QuerySource
 
-    with QuerySource(database, evidence, parse_parameters(attached)) as source:
+    check_history_applies(history, database)
+    with QuerySource(database, evidence, parse_parameters(attached), history) as source:
         source.connect()
         shell = Shell(source)
         if not sys.stdin.isatty():

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli.build import force_option
-from inspect_db.cli.options import PATH, config_option, output_option, records_option
+from inspect_db.cli.options import (
+    PATH,
+    config_option,
+    history_option,
+    output_option,
+    records_option,
+)
 from inspect_db.cli.output import print_message
 
 if TYPE_CHECKING:
@@ -31,6 +37,7 @@ if TYPE_CHECKING:
 )
 @records_option
 @config_option
+@history_option
 @force_option
 def command(
     log_dir: str,
@@ -39,6 +46,7 @@ def command(
     records: RecordsMode,
     config: StartupConfig,
     force: bool,
+    history: tuple[str, ...] = (),
 ) -> None:
     """Keep a database up to date while a broker runs.
 
@@ -59,7 +67,7 @@ def command(
         click.echo(f"{timestamp}  {text}")
 
     # Each update sets the time.
-    options = BuildOptions(as_of=0, records=records, config=config, force=force)
+    options = BuildOptions(as_of=0, records=records, config=config, force=force, history=history)
     try:
         watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):

@@ -1,8 +1,8 @@
 """Read a database of schema 10, 11 or 12 without a copy.
 
-Schema 13 only makes statements faster, so a database of schema 12 needs nothing. Schemas 11 and 12
-only add columns and tables. SQLite looks for a name in the schema ``temp`` first, so temporary
-views with the names of the old tables supply the columns, and keep those of a user.
+Schemas 11 to 13 only add columns, tables and indexes. SQLite looks for a name in the schema
+``temp`` first, so temporary views with the names of the old tables supply the columns, and keep
+those of a user.
 :mod:`inspect_db.sql.qualified_names` leads a name such as ``main.records`` to its view.
 
 The new values are computed once, because a view that read other tables would need permission for
@@ -56,6 +56,19 @@ _FROM_10: Final = (
     from main._group_totals as t
     """,
 )
+_FROM_BACKUPS: Final = ("offset_history", "offset_revisions", "lifecycle_epochs", "events")
+#: For each schema, the values that its new columns have in an older database.
+_NEW_COLUMNS: Final = {
+    12: dict.fromkeys(RECORD_VIEWS, "null as appended_at, 'unchecked' as checksum_state"),
+    13: dict.fromkeys(_FROM_BACKUPS, "null as backup, 0 as unconfirmed")
+    | {"snapshot_runs": "0 as unconfirmed"},
+}
+#: The new tables of each schema, which are empty in an older database.
+_NEW_TABLES: Final = {12: ("appends",), 13: ("history_backups", "history_gaps")}
+#: The tables for which an attached database can have a temporary view.
+SUPPLEMENTED: Final = tuple(
+    name for names in (*_NEW_COLUMNS.values(), *_NEW_TABLES.values()) for name in names
+)
 
 
 def can_read_in_place(version: int | None, *, alone: bool) -> bool:
@@ -68,40 +81,38 @@ def name_temporary_view(schema: str, table: str) -> str:
     return table if schema == "main" else f"{schema}.{table}"
 
 
-def _list_steps_from_11(connection: SqlConnection, schema: str) -> Iterator[str]:
-    """No record has a time or a checksum state."""
+def _list_steps(connection: SqlConnection, schema: str, version: int) -> Iterator[str]:
+    """Yield the statements that supply what the schemas after ``version`` have added."""
+    if version == 10:
+        yield from _FROM_10
     listed = connection.execute(f'select lower(name) from "{schema}".sqlite_master').fetchall()
     present = {name for (name,) in listed}  # a user may have added or dropped one
-    views = {
-        name: f"select *, null as appended_at, 'unchecked' as checksum_state "
-        f'from "{schema}".{name}'
-        for name in present.intersection(RECORD_VIEWS)
-    }
-    if "appends" not in present:
-        columns = (f"null as {name}" for name in schema_objects()["appends"].columns)
-        views["appends"] = f"select {', '.join(columns)} where false"
+    views = {}
+    for later in (it for it in _NEW_COLUMNS if it > version):
+        for name in present.intersection(_NEW_COLUMNS[later]):
+            views[name] = f'select *, {_NEW_COLUMNS[later][name]} from "{schema}".{name}'
+        for name in set(_NEW_TABLES[later]) - present:
+            columns = (f"null as {column}" for column in schema_objects()[name].columns)
+            views[name] = f"select {', '.join(columns)} where false"
     for name, select in views.items():
         yield f'create temp view "{name_temporary_view(schema, name)}" as {select}'
-    if schema == "main":
+    if schema == "main" and version < 12:
         yield read_definition("_record_runs").replace("create", "create temp", 1)
         yield read_definition("_record_runs_by_second")
 
 
 def drop_temporary_views(connection: SqlConnection, schema: str) -> None:
     """Undo :func:`add_missing_columns` for an attached database."""
-    for name in (*RECORD_VIEWS, "appends"):
+    for name in SUPPLEMENTED:
         connection.execute(f'drop view if exists temp."{name_temporary_view(schema, name)}"')
 
 
 def add_missing_columns(connection: SqlConnection, schema: str = "main") -> None:
     """Prepare any database of a connection, which must not be restricted to reading now."""
     version = connection.execute(f'pragma "{schema}".user_version').fetchall()[0][0]
-    if version >= 12 or not can_read_in_place(version, alone=schema == "main"):
+    if not can_read_in_place(version, alone=schema == "main"):
         return
-    for statement in (
-        *(_FROM_10 if version == 10 else ()),
-        *_list_steps_from_11(connection, schema),
-    ):
+    for statement in list(_list_steps(connection, schema, version)):
         try:
             connection.execute(expand(statement))
         except Exception as error:  # sqlite3 and apsw have no common error class

@@ -16,11 +16,13 @@ NEEDS_PACKAGE: Final = (
     "An earlier inspect-db release built this database, so this query needs inspect-db query or "
     "inspect-db serve. To run it here, build the database again."
 )
-#: The columns that schemas 7, 9 and 11 added. A query still makes sense if they are null.
+#: The columns that schemas 7, 9, 11 and 13 added. A query still makes sense if they are null.
 _OPTIONAL_COLUMNS: Final = {
-    "events": ("initialisation", "outcome"),
+    "events": ("backup", "initialisation", "outcome", "unconfirmed"),
     "journal_frames": ("initialisation", "outcome", "topics"),
+    "offset_history": ("backup", "unconfirmed"),
     "offset_losses": ("began_again", "explanation", "possibly_skipped", "repeated_at_most"),
+    "snapshot_runs": ("unconfirmed",),
     "transactions": ("initialisation",),
 }
 

@@ -31,6 +31,7 @@ from inspect_db.sql.functions import FUNCTIONS
 EVIDENCE: Final = "the evidence"
 #: These have keys and payloads, or the times of records, so they are as private as ``records``.
 _LIKE_RECORDS: Final = ("staged_records", "appends")
+_OF_BACKUPS: Final = ("history_backups", "history_gaps", "_backup_files")
 #: Internal tables that summarise listed tables.
 _TOTALS: Final = {
     "_group_totals": {"consumer_groups"},
@@ -106,9 +107,10 @@ def _required_tables() -> dict[str, set[str]]:
     lists it.
 
     The times of records need only ``records``, which shows them too. So a list of allowed tables
-    keeps working without ``appends`` and ``_record_runs``.
+    keeps working without ``appends`` and ``_record_runs``. Likewise, what describes the backups of
+    ``--history`` needs only ``files``.
     """
-    listed = schema_objects().keys() - {"appends"}
+    listed = schema_objects().keys() - {"appends", *_OF_BACKUPS}
     needs = {name: {name} for name in (*schema_objects(), *hidden_tables())}
     for view in listed & _view_sources().keys():
         for source in _view_sources()[view] & set(hidden_tables()):
@@ -118,6 +120,7 @@ def _required_tables() -> dict[str, set[str]]:
             needs[name] |= _TOTALS.get(name, listed)
     for name in _LIKE_RECORDS:
         needs[name].add("records")
+    needs |= {name: {"files"} for name in _OF_BACKUPS}
     return needs | {"_record_runs": {"records"}, EVIDENCE: listed}
 
 

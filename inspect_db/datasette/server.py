@@ -50,10 +50,13 @@ def has_records(paths: Sequence[str]) -> bool:
 
 
 @contextmanager
-def open_or_build(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
+def open_or_build(
+    paths: Sequence[str], evidence: str | None, history: Sequence[str] = ()
+) -> Iterator[str]:
     """Yield the path of the database to serve. Raises :class:`Failure`.
 
-    If ``paths`` is not a database, a temporary one is built, and deleted when the block ends.
+    If ``paths`` is not a database, a temporary one is built with the backups in ``history``, and
+    deleted when the block ends.
     """
     # The temporary database lasts until the end, but the source only until it has been built.
     with ExitStack() as until_end:
@@ -62,11 +65,13 @@ def open_or_build(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
                 source = sources.open_cached_source(paths[0])  # unpack an archive only once
             else:
                 source = until_built.enter_context(sources.open_source(paths))
-            path = paths[0] if source.kind == "database" else _build_temporary(source, until_end)
+            is_built = source.kind == "database"
+            path = paths[0] if is_built else _build_temporary(source, history, until_end)
         yield path
 
 
-def _build_temporary(source: sources.Source, stack: ExitStack) -> str:
+def _build_temporary(source: sources.Source, history: Sequence[str], stack: ExitStack) -> str:
+    from inspect_db.cli.output import print_message
     from inspect_db.load import BuildError, BuildOptions, build
     from inspect_db.sources.extract import private_folder
 
@@ -74,8 +79,10 @@ def _build_temporary(source: sources.Source, stack: ExitStack) -> str:
     stem = os.path.basename(source.archive or source.name).lstrip(".").partition(".")[0]
     name = re.sub(r"[^A-Za-z0-9-]+", "-", stem)[:60].strip("-") or "evidence"
     path = os.path.join(stack.enter_context(private_folder()), f"{name}.db")
+    options = BuildOptions(timestamps.from_unix_ns(time.time_ns()), history=tuple(history))
     try:
-        build(source, path, BuildOptions(timestamps.from_unix_ns(time.time_ns())))
+        for note in build(source, path, options).notes:
+            print_message(note)
     except BuildError as error:
         raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
     return path

@@ -38,11 +38,20 @@ def read_build_options(given: Mapping[str, Any]) -> BuildOptions:
     options["jobs"] = read_number("jobs", given.get("jobs"), needed=False)
     for name in ("hashes", "update", "force"):
         options[name] = read_flag(name, given.get(name))
+    options["history"] = _read_paths("history", given.get("history"))
     # Rows have the keys of records, so only the exact words ask for them.
     options["records"] = records = to_word(given.get("records", "all"), ["none"])
     if records not in ("all", "internal", "none"):
         warn("records", records, '"all", "internal" or "none"', "no record gets a row")
     return BuildOptions(**options)
+
+
+def _read_paths(name: str, given: Any) -> tuple[str, ...]:
+    paths = [given] if isinstance(given, str | bytes | os.PathLike) else given
+    try:
+        return () if paths is None else tuple(map(os.fsdecode, paths))
+    except TypeError:
+        raise argument_error(name, given, "a path or a list of paths") from None
 
 
 def _read_time(as_of: Any) -> Any:

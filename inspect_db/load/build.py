@@ -15,6 +15,7 @@ import os
 import re
 import secrets
 import shutil
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from typing import Final, NoReturn
@@ -27,6 +28,7 @@ from cursus.evidence.fs.identity import is_inside
 from inspect_db import sources
 from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_source_path
 from inspect_db.failure import Failure
+from inspect_db.load.backup_history.backups import Backup, list_backups
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
 from inspect_db.load.pipeline import fill_database
@@ -64,11 +66,19 @@ def build(
         _check_replaceable(target)
         if not options.force:
             _check_origin(source.name, target)
-        return _build(source, target, options, progress)
+        # A backup that is made from now on could have commits that the build does not see.
+        backups = list_backups(options.history)
+        if options.history:
+            _check_history(source, backups, target)
+        return _build(source, target, options, progress, backups)
 
 
 def _build(
-    source: sources.Source, target: str, options: BuildOptions, progress: Progress | None
+    source: sources.Source,
+    target: str,
+    options: BuildOptions,
+    progress: Progress | None,
+    backups: Sequence[Backup],
 ) -> BuildResult:
     """Fill a temporary file and rename it. A running broker can make several attempts necessary."""
     directory, base = os.path.split(target)
@@ -82,7 +92,7 @@ def _build(
             if source.reports is not None:
                 return fill_from_reports(source.reports, source.name, target, temp_path, options)
             return fill_database(
-                source.location, target, temp_path, options, progress, check_attempts
+                source.location, target, temp_path, options, progress, check_attempts, backups
             )
 
         result = retry_until_confirmed(attempt)
@@ -134,6 +144,21 @@ def _check_outside_source(source: sources.Source, target: str) -> None:
         if is_inside(path, source.enclosing_log_dir or source.name):
             raise BuildError(
                 f"{target} is inside the log directory; nothing is ever written there: "
+                "choose another path"
+            )
+
+
+def _check_history(source: sources.Source, backups: Sequence[Backup], target: str) -> None:
+    archived = source.location.archived
+    if source.kind != "directory" or (archived and archived.omitted):
+        raise BuildError(
+            f"--history needs a whole log directory to compare the backups with, and {source.name} "
+            "is only a part of one"
+        )
+    for backup in backups:
+        if is_inside(os.path.dirname(target), backup.path):
+            raise BuildError(
+                f"{target} is inside the backup {backup.path}; nothing is ever written there: "
                 "choose another path"
             )
 

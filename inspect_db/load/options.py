@@ -33,7 +33,8 @@ class BuildOptions:
 
     ``records`` says which records get rows: all, only those of ``__consumer_offsets``
     (``internal``), or none. ``payload_bytes`` is how much of each payload is stored. ``hashes``
-    adds the SHA-256 of every file.
+    adds the SHA-256 of every file. ``history`` names series of backups, backups or archives, whose
+    records of ``__consumer_offsets`` are added where compaction has removed them.
     """
 
     as_of: int
@@ -44,6 +45,7 @@ class BuildOptions:
     jobs: int | None = None
     update: bool = False
     force: bool = False
+    history: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class BuildResult:
     logs that were scanned. ``full`` is the reason why an update became a full build, or empty.
     ``kept`` is the new path of the old database, if that had a user's rows, the only copy of a view
     or trigger, or commits that the log directory has lost. ``notes`` tells a user what became of
-    the old database.
+    the old database, and which backups of ``history`` were left out.
     """
 
     path: str

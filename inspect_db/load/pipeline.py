@@ -7,7 +7,8 @@
 2. Each of those is scanned. The database gets its records, and a stored result for later updates.
 3. ``judge`` simulates a broker's startup from the scans of all segments. The result of this
    *startup check* is the ``Plan``: whether the broker would start, the problems that were found
-   (*findings*), and its state afterwards. :func:`load_plan` writes these to the tables.
+   (*findings*), and its state afterwards. :func:`load_plan` writes these to the tables,
+   with the older commits that ``backup_history`` has found in backups.
 4. The directory is listed again, to mark the files that have changed in the meantime.
 
 A full build begins with an empty database, and scans every segment. An update begins with a copy of
@@ -20,7 +21,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -40,6 +41,9 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup import find_marked_tails, judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.db.database import APPLICATION_ID, SCHEMA_VERSION
+from inspect_db.load.backup_history import load_history
+from inspect_db.load.backup_history.backups import Backup
+from inspect_db.load.backup_history.notes import list_history_notes
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
 from inspect_db.load.scan.cache import (
     CachedScan,
@@ -53,7 +57,7 @@ from inspect_db.load.scan.pool import count_scan_processes, scan_in_parallel, sc
 from inspect_db.load.scan.segment_loader import ScanResult, ScanTask
 from inspect_db.load.tables.assessment import update_assessment
 from inspect_db.load.tables.checkpoints import load_aggregates, load_checkpoints
-from inspect_db.load.tables.consumers import load_consumers, replay_all
+from inspect_db.load.tables.consumers import AddedRecords, load_consumers, replay_all
 from inspect_db.load.tables.deprecated import load_runs
 from inspect_db.load.tables.files import FileDigests, change_stamp, load_files
 from inspect_db.load.tables.findings import load_build, load_changes, load_findings
@@ -110,12 +114,13 @@ def fill_database(
     options: BuildOptions,
     progress: Progress | None,
     check_attempts: CheckAttempts,
+    backups: Sequence[Backup] = (),
 ) -> BuildResult:
     """Build a database of ``log_dir`` in the file ``temp_path``.
 
     An update uses the content of the older database at ``target``. A running broker can make intact
     files look damaged for a moment, so the caller may repeat the build to confirm a finding.
-    ``check_attempts`` has the state of these repetitions.
+    ``check_attempts`` has the state of these repetitions. ``backups`` are those of ``--history``.
     """
     # Only the owner can read the file, because the database contains broker data.
     os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -130,6 +135,7 @@ def fill_database(
             options=options,
             progress=progress,
             check_attempts=check_attempts,
+            backups=backups,
         )
         full_build_reason = ""
         if options.update:
@@ -162,6 +168,7 @@ class _BuildAttempt:
     options: BuildOptions
     progress: Progress | None
     check_attempts: CheckAttempts
+    backups: Sequence[Backup]
     _bytes_scanned: int = 0
     _bytes_to_scan: int = 0
 
@@ -200,9 +207,11 @@ class _BuildAttempt:
         plan = confirmed_plan(plan, evidence, self.check_attempts)
         load_files(writer, evidence, scan_plan.known_digests, hashes=options.hashes)
         consumers = replay_all(file_survey, segment_results, plan.consumers)
-        load_plan(
-            writer, evidence, plan, consumers, segment_results, options, scan_plan.outdated_rows
+        added = load_history(
+            writer, self.backups, evidence, file_survey, segment_results, scan_plan.kept_ids()
         )
+        outdated = scan_plan.outdated_rows
+        load_plan(writer, evidence, plan, consumers, segment_results, options, outdated, added)
         # The assessment says what happened and how to recover. It needs a whole log directory, and
         # not the directory of a single topic.
         if evidence.location.topic is None:
@@ -231,6 +240,7 @@ class _BuildAttempt:
             bytes=os.path.getsize(self.temp_path),
             changed=(*changed, *appeared),
             scanned=self._bytes_to_scan,
+            notes=tuple(list_history_notes(connection)) if options.history else (),
         )
 
     def _scan_and_store(
@@ -381,10 +391,11 @@ def load_plan(
     segment_results: ScanResults,
     options: BuildOptions,
     outdated: OutdatedRows | None,
+    added: AddedRecords | None = None,
 ) -> None:
     """Write the tables that depend on the plan.
 
-    ``consumers`` is the replay of all consumer records.
+    ``consumers`` is the replay of all consumer records, and ``added`` has those from backups.
     ``outdated_rows`` has the rows that an update must replace, or is ``None`` to write all rows.
     """
     summaries = segment_results.summaries
@@ -395,7 +406,7 @@ def load_plan(
     groups, unverified_reasons = verify_group_offsets(
         evidence, plan, groups_after_startup(plan, consumers)
     )
-    load_consumers(writer, groups, logs, unverified_reasons)
+    load_consumers(writer, groups, logs, unverified_reasons, added)
     plan = replace(plan, consumers=consumers)
     load_transactions(writer, evidence, plan, summaries, options, outdated)
     load_producers(writer, evidence, plan, segment_results)

@@ -73,7 +73,10 @@ _TABLES_REPLACED_ON_GROWTH: Final = ("_scans", "_file_blocks")
 #: Tables with a row for each transaction. An update replaces only their outdated rows.
 _PER_TRANSACTION_TABLES: Final = ("transaction_partitions", "producer_runs")
 #: Tables that an update does not empty at its start.
-_KEPT_TABLES: Final = {*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED}
+_KEPT_TABLES: Final = {
+    *(*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED),
+    *("_backup_files", "_backup_scans"),
+}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MAX_CHANGED_SHARE: Final = 0.5
 #: Finding unused record headers reads every record row. An update does so only if the discarded

@@ -1,8 +1,8 @@
 """Implement ``inspect-db watch``: update a database repeatedly, and print what has changed.
 
 Each round lists the directory. It updates the database only if the size, times or another attribute
-of a file has changed. It prints a line only if the content of the database has changed. If files
-change during an update, the next round updates the database again.
+of a file has changed, or the backups of ``--history`` have. It prints a line only if the content
+of the database has changed. If files change during an update, the next round updates it again.
 
 The *verdict* says whether a broker would start, and a *finding* is one observation of that check. A
 *stamp* is the file metadata that shows a change.
@@ -27,6 +27,7 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
 from inspect_db.db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
+from inspect_db.load.backup_history.backups import list_backups
 from inspect_db.load.tables.files import change_stamp
 from inspect_db.values import from_name
 
@@ -114,15 +115,19 @@ def watch(
     state: State | None = None
     last_stamps: object = None
     last_error = ""
+    last_notes: tuple[str, ...] = ()
     while True:
         try:
-            stamps = _read_stamps(log_dir)
+            stamps = _read_stamps(log_dir), list_backups(options.history)
             if stamps != last_stamps or last_error:
                 require_log_directory(log_dir)  # a build would also accept a topic folder
                 now = timestamps.from_unix_ns(time.time_ns())
                 result = build(log_dir, database, replace(options, as_of=now, update=True))
                 for note in result.notes:
-                    print_line(safe_text(note))
+                    # A backup that is left out has the same warning in every round.
+                    if result.kept or note not in last_notes:
+                        print_line(safe_text(note))
+                last_notes = result.notes
                 after = read_state(database)
                 if state is None:
                     count = sum(after.records.values())

@@ -10,5 +10,6 @@ select
     max(at) as newest,
     count(*) as entries
 from events
+where file_id > 0 -- not from a backup
 group by part
 order by newest

@@ -12,7 +12,7 @@ with endings as materialized (
     from (
         select group_name, null as topic, epoch, written_at
         from lifecycle_records
-        where state <> 'deleted'
+        where state not in ('deleted', 'unconfirmed')
         union all
         select distinct group_name, topic, epoch, null from snapshots
     )
@@ -27,6 +27,6 @@ select
 from endings as e
 cross join snapshots as s using (group_name, topic, epoch)
 where e.ended_at is not null
-  and s.state <> 'deleted'
+  and s.state not in ('deleted', 'unconfirmed')
   and s.committed_at > e.ended_at
 order by s.committed_at, s.file_id, s.position

@@ -72,7 +72,7 @@ search (group_name, topic, partition, epoch, log_start, low, before, high, after
             from snapshots as s
             where (s.group_name, s.topic, s.epoch) = (b.group_name, b.topic, b.epoch)
               and s.revision <= iif(found < log_start, middle + (high - middle) / 2, low + (middle - low) / 2)
-              and s.state = 'live'
+              and s.state in ('live', 'backup')
             order by s.revision desc
             limit 1
         ), 0)
@@ -90,12 +90,14 @@ crossings as materialized (
         )) and (low = 0 or exists (
             select 1 from snapshots as s
             where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, low)
+              and s.state <> 'unconfirmed'
         )) as leap,
         iif(before = 0, (
             select @is_start(l.began, s.committed_at)
             from snapshots as s
             cross join group_lives as l using (group_name, epoch)
             where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, high)
+              and s.state <> 'unconfirmed'
         ), 0) as start
     from search as b
     where high - low = 1

@@ -19,7 +19,9 @@ select
     disposition,
     code,
     path,
-    position
+    position,
+    backup,
+    unconfirmed
 from offset_history
 where group_name = :group
   and (:topic is null or topic = :topic)

@@ -6,7 +6,7 @@
 --   commit before the given time, the query shows an earlier commit or none, so the offset can be
 --   too low or missing. If compaction removed the tombstone of a deleted group, the group is still
 --   shown. Groups and partitions that had no commit at that time have no row, but a note lists
---   them.
+--   them. If `unconfirmed` is 1, a restore may have abandoned the commit.
 -- if commits are missing: An offset at this time can be too low or missing
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.
@@ -22,15 +22,16 @@ lives as materialized (
         select group_name, epoch, 0 as ended from begun
         union all
         select group_name, epoch, type = 'group_tombstone' from lifecycle_records
-        where written_at <= :moment and state <> 'deleted' and (:group is null or group_name = :group)
+        where written_at <= :moment and state not in ('deleted', 'unconfirmed')
+          and (:group is null or group_name = :group)
     )
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
 )/*>*/
-select distinct b.group_name, b.topic, o.partition, s.epoch, o.committed_offset, s.committed_at
+select distinct b.group_name, b.topic, s.partition, s.epoch, s.committed_offset, s.committed_at,
+    s.backup, s.unconfirmed
 from begun as b
-cross join snapshots as s using (group_name, topic, epoch)
-cross join snapshot_offsets as o using (file_id, position)
+cross join offset_history as s using (group_name, topic, epoch)
 where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and s.state <> 'deleted'
   and s.revision = (
     select revision from snapshots
@@ -38,4 +39,4 @@ where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and s.sta
       and revision <= b.at_most and committed_at <= :moment and state <> 'deleted'
     order by revision desc
   )
-order by b.group_name, b.topic, o.partition
+order by b.group_name, b.topic, s.partition

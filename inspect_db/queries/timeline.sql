@@ -24,7 +24,9 @@ select
     initialisation,
     outcome,
     file_id,
-    position
+    position,
+    backup,
+    unconfirmed
 from events
 where at is not null
   and (:since is null or at >= :since)

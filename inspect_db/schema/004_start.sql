@@ -90,10 +90,12 @@ create view events ( -- All events with a timestamp. These are offset commits, r
     epoch, -- Lifecycle epoch of the group, or producer epoch of the transaction.
     revision, -- Revision of the snapshot or transaction; null for lifecycle records.
     part, -- Where the event is stored: a partition of __consumer_offsets, or __transaction_state.journal.
-    file_id, -- ID of the file.
+    file_id, -- ID of the file. It is negative for the file of a backup.
     position, -- Byte position in the file.
     initialisation, -- 1 if a producer was initialised. The `event` is then `transaction_aborted`, even if there was no transaction. Null if a database before schema 7 does not show this.
-    outcome -- `committed` or `aborted` if the event ends a transaction, otherwise null. An initialisation aborts a transaction that is still open.
+    outcome, -- `committed` or `aborted` if the event ends a transaction, otherwise null. An initialisation aborts a transaction that is still open.
+    backup, -- Backup from which `--history` has added the record; null for a record of the log directory.
+    unconfirmed -- 1 if no newer copy confirms that the record belongs to this log directory. A restore may have abandoned it.
 ) as
 select
     s.committed_at,
@@ -102,13 +104,16 @@ select
     s.topic,
     s.epoch,
     s.revision,
-    f.topic || '/' || f.partition,
+    coalesce(f.topic || '/' || f.partition, b.part),
     s.file_id,
     s.position,
     0,
-    null
+    null,
+    b.backup,
+    s.state = 'unconfirmed'
 from snapshots as s
-join files as f on f.file_id = s.file_id
+left join files as f on f.file_id = s.file_id
+left join _backup_files as b on b.file_id = s.file_id
 where s.state <> 'deleted'
 union all
 select
@@ -118,13 +123,16 @@ select
     l.topic,
     l.epoch,
     null,
-    f.topic || '/' || f.partition,
+    coalesce(f.topic || '/' || f.partition, b.part),
     l.file_id,
     l.position,
     0,
-    null
+    null,
+    b.backup,
+    l.state = 'unconfirmed'
 from lifecycle_records as l
-join files as f on f.file_id = l.file_id
+left join files as f on f.file_id = l.file_id
+left join _backup_files as b on b.file_id = l.file_id
 where l.state <> 'deleted'
 union all
 select
@@ -138,7 +146,9 @@ select
     j.file_id,
     j.position,
     j.initialisation,
-    j.outcome
+    j.outcome,
+    null,
+    0
 from journal_frames as j
 join files as f on f.file_id = j.file_id
 where j.kind <> 'watermark';

@@ -22,3 +22,8 @@ create table _batches ( -- Record data that the startup check needs from each se
     data blob not null, -- A batch of rows, encoded by msgspec (inspect_db/load/scan/cache.py).
     primary key (file_id, batch)
 ) strict, without rowid;
+
+create table _backup_scans ( -- What each backup of `--history` has, for `build --update`. The batches of its segments are in `_batches`, with negative IDs.
+    stamp blob primary key, -- Digest of the metadata of its files.
+    scan blob not null -- The segments, encoded by msgspec (inspect_db/load/backup_history/reading.py).
+) strict;

@@ -51,7 +51,8 @@ class _Provided:
 
 
 _ALWAYS: Final = _Provided(
-    "build files findings finding_codes recovery_steps _file_blocks _scans _batches _assessed",
+    "build files findings finding_codes recovery_steps _file_blocks _scans _batches _assessed "
+    "history_backups history_gaps _backup_files _backup_scans",
     "findings_by_code recovery_steps",
 )
 #: What the files of a topic provide.
@@ -228,6 +229,13 @@ def coverage_of(connection: SqlConnection, schema: str = "main") -> Coverage | N
         (ONE_TOPIC, REPORTS, INCREMENTAL),
     ).fetchone()
     return None if row is None else Coverage.of(row[0], json.loads(row[1]))
+
+
+def has_backup_history(connection: SqlConnection, schema: str = "main") -> bool:
+    """Was a database of any schema built with ``--history``, and was there a backup?"""
+    ((version,),) = connection.execute(f'pragma "{schema}".user_version').fetchall()
+    sql = f'select 1 from "{schema}".history_backups limit 1'
+    return bool(version >= 13 and connection.execute(sql).fetchall())
 
 
 def why_no_staged_records(connection: SqlConnection, schema: str = "main") -> str | None:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.compat.in_place import name_temporary_view
+from inspect_db.compat.in_place import SUPPLEMENTED, name_temporary_view
 from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
 from inspect_db.sql.lexer import has_star, sources_of, tokens_of, words_of
 
-_EXTENDED: Final = ("offset_losses", "appends", *RECORD_VIEWS)
+_EXTENDED: Final = ("offset_losses", *SUPPLEMENTED)
 #: What can follow a table that has no alias.
 _AFTER_TABLE: Final = frozenset(
     (

@@ -25,7 +25,15 @@ import msgspec
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
-from cursus.backup.series.names import Grade, Member, format_time, parse_name
+from cursus.backup.series.names import (
+    OLD_SERIES_PREFIX,
+    Grade,
+    Member,
+    format_time,
+    parse_name,
+    parse_old_series_name,
+)
+from cursus.backup.series.names import STATE_NAME as STATE_NAME
 from cursus.backup.series.retention import Limits
 from cursus.backup.series.status import RECORD_NAME, RunRecord
 from cursus.host.access import Account
@@ -35,9 +43,7 @@ from cursus.storage.disk.durable import Durable, discard
 from cursus.storage.errors import reason
 
 BEING_DELETED: Final = "being-deleted"
-STATE_NAME: Final = "series.json"
 SETTINGS_NAME: Final = "broker-settings.yaml"
-_OLD_SERIES_PREFIX: Final = "series-"
 _MAX_STATE_BYTES: Final = 1 << 26
 #: The files have no secret, and the broker must read the record even if root owns the folder.
 _FILE_MODE: Final = 0o644
@@ -142,15 +148,14 @@ class SeriesFolder:
 
     def locate_old_series(self, first: Member) -> Path:
         """Return where the old backups go when a series begins with ``first``."""
-        return self.path / f"{_OLD_SERIES_PREFIX}{format_time(first.time)}"
+        return self.path / f"{OLD_SERIES_PREFIX}{format_time(first.time)}"
 
     def list_old_series(self) -> dict[str, Member]:
         """Map the name of each earlier series to the backup that began the next one."""
         return {
             name: first
             for name in sorted(os.listdir(self.path))
-            if name.startswith(_OLD_SERIES_PREFIX)
-            and (first := parse_name(name.removeprefix(_OLD_SERIES_PREFIX)))
+            if (first := parse_old_series_name(name))
         }
 
     def begin_series(self, first: Member, old: Sequence[Member], state: SeriesState) -> None:

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 
 from cursus import layout
 
+STATE_NAME: Final = "series.json"
+OLD_SERIES_PREFIX: Final = "series-"
 _NAME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d{6}Z)(?:\.(suspect|unchecked|damaged))?", re.ASCII)
 
 
@@ -63,6 +65,12 @@ def parse_name(name: str) -> Member | None:
         return member if member.name == name else None
     except ValueError:
         return None
+
+
+def parse_old_series_name(name: str) -> Member | None:
+    """For the folder of an earlier series, return the backup that began the next one."""
+    is_old_series = name.startswith(OLD_SERIES_PREFIX)
+    return parse_name(name.removeprefix(OLD_SERIES_PREFIX)) if is_old_series else None
 
 
 def list_members(folder: Path, own_names: Collection[str] = ()) -> list[Member]:

@@ -25,7 +25,7 @@ Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, chain, groupby, islice, pairwise
 from operator import add, attrgetter, lt, sub
@@ -165,6 +165,55 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 offsets,
                 self.sparse,
             )
+
+    def select(self, log_offsets: Container[int]) -> Iterator[Run]:
+        """Yield the parts of the run whose records have these offsets in the log."""
+        if self.count == 1:
+            yield from [self] if self.address.offset in log_offsets else []
+            return
+        steps, start = self.unpack_steps(), 0
+        offsets = accumulate(steps.offsets, initial=self.address.offset)
+        for is_wanted, same in groupby(map(log_offsets.__contains__, offsets)):
+            end = start + len(list(same))
+            if is_wanted:
+                yield self if end - start == self.count else self._cut(steps, start, end - 1)
+            start = end
+
+    def _cut(self, steps: Steps, first: int, last: int) -> Run:
+        """Return the run of the snapshots from index ``first`` to ``last``."""
+        width, start = len(self.first), self.address
+
+        def offsets_at(index: int) -> list[int]:
+            deltas = steps.commit_deltas[: index * width]
+            return [offset + sum(deltas[i::width]) for i, offset in enumerate(self.first)]
+
+        address = Address(
+            start.row + sum(steps.rows[:first]),
+            start.position + sum(steps.positions[:first]),
+            steps.lengths[first - 1] if first else start.length,
+            start.offset + sum(steps.offsets[:first]),
+        )
+        time = steps.times[first - 1] if first else self.time
+        history = self.group, self.topic, self.epoch
+        run = Run(*history, self.revision + first, address, time, offsets_at(first), self.sparse)
+        if first == last:
+            return run
+        kept = Steps(
+            rows=steps.rows[first:last],
+            positions=steps.positions[first:last],
+            lengths=steps.lengths[first:last],
+            offsets=steps.offsets[first:last],
+            times=steps.times[first:last],
+            commit_deltas=steps.commit_deltas[first * width : last * width],
+        )
+        return msgspec.structs.replace(
+            run,
+            count=last - first + 1,
+            last_offsets=offsets_at(last),
+            last_position=address.position + sum(kept.positions),
+            last_time=kept.times[-1],
+            packed=_compress(msgspec.msgpack.encode(kept)),
+        )
 
     def record(self) -> consumer_records.ConsumerRecord:
         """The first snapshot, as the decoder of single records returns it."""

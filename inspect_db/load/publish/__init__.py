@@ -36,6 +36,7 @@ from inspect_db.load.publish.history import (
     count_lost_history,
     read_stored_options,
 )
+from inspect_db.schema.coverage import has_backup_history
 
 #: ``ValueError`` is for rows or names that another program has changed.
 _UNREADABLE: Final = (apsw.Error, ValueError)
@@ -64,7 +65,7 @@ def publish_database(temp_path: str, result: BuildResult, options: BuildOptions)
         files.move_database(temp_path, result.path)
     if old.kept:
         files.merge_wal(old.kept)
-    return replace(result, kept=old.kept, notes=tuple(old.notes))
+    return replace(result, kept=old.kept, notes=(*result.notes, *old.notes))
 
 
 @dataclass(slots=True)
@@ -89,6 +90,7 @@ class _OldDatabase:
             additions = [] if is_as_built else list_additions(connection)
             lost = count_lost_history(connection)
             records, payload_bytes = read_stored_options(connection)
+            had_history = has_backup_history(connection)
         except apsw.BusyError:
             self._keep_whole("another program is writing to it")
             return
@@ -110,6 +112,11 @@ class _OldDatabase:
                 f"note: the old database had up to {format_quantity(payload_bytes, 'byte')} of "
                 f"each payload, and the new one has {self.options.payload_bytes or 'none'}. To "
                 f"have them again, run `inspect-db build` with --payload-bytes {payload_bytes}."
+            )
+        if self.options.update and had_history and not self.options.history:
+            self.notes.append(
+                "note: the old database had the history from backups, and the new one has not. To "
+                "have it again, run `inspect-db build` with --history."
             )
 
     def _has_only_copy(self, additions: list[Addition]) -> bool:

@@ -31,6 +31,7 @@ _ADDED_IN: Final = {
     8: "orphan_contents",
     10: "incomplete_transactions",
     12: "appends",
+    13: "history_backups history_gaps",
 }
 
 

@@ -16,7 +16,7 @@ from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.database import read_only_uri
 from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
-from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.schema.coverage import has_backup_history, missing_evidence_message
 from inspect_db.sql.lexer import quote_name
 
 #: The position in each file from which the new build has read other bytes. Comparing only the
@@ -37,6 +37,11 @@ from (
     )
     group by f.file_id
 ) as c
+"""
+#: The files from which only the old build has taken these records, with ``--history``.
+_CHANGED_BACKUP_FILES: Final = """
+union all
+select file_id, 0 from main._backup_files where digest not in (select digest from new._backup_files)
 """
 #: ``record_rows`` and ``record_shapes`` are the tables of schema 2.
 _PAYLOAD_TABLES: Final = {"_record_rows", "staged_records", "record_rows"}
@@ -76,6 +81,8 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
     if has_current_digests:
         shared_columns.append("content")
     tails = _CHANGED_TAILS if has_current_digests else "select file_id, 0 from main.files"
+    if has_backup_history(connection):
+        tails += _CHANGED_BACKUP_FILES
     counts = []
     for table, columns in identities.items():
         is_same = " and ".join(f"n.{name} is o.{name}" for name in (*shared_columns, *columns))
@@ -87,8 +94,8 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
         sql = (
             f"with tails (file_id, position) as materialized ({tails}) "
             f"select total((select count(*) from main.{table} as o where o.file_id = t.file_id "
-            f"and o.position >= t.position and o.state <> 'deleted' and {is_absent or 'true'})) "
-            "from tails as t"
+            "and o.position >= t.position and o.state not in ('deleted', 'unconfirmed') "
+            f"and {is_absent or 'true'})) from tails as t"
         )
         counts.append(int(connection.execute(sql).get) if _has_history(connection, "main") else 0)
     return LostHistory(*counts)

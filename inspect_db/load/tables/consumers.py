@@ -21,12 +21,13 @@ releases.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
 from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_history import History, StoredRun
 from cursus.replay.checks.consumer_state import (
     ConsumerResult,
     ConsumerRow,
@@ -34,6 +35,7 @@ from cursus.replay.checks.consumer_state import (
     Snapshots,
 )
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
+from cursus.replay.rows.snapshot_runs import Run
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.commit_history import (
@@ -85,33 +87,47 @@ class _LifecycleRecord:
     digest: int
 
 
+@dataclass(slots=True)
+class AddedRecords:
+    """What backups add to the log: confirmed ``snapshots``, and other records with their state."""
+
+    snapshots: Snapshots = field(default_factory=Snapshots)
+    others: list[tuple[ConsumerRow, str]] = field(default_factory=list)
+
+    def add_runs(self, runs: Iterable[Run]) -> None:
+        """Add snapshots, which no broker replays."""
+        for run in runs:
+            history = self.snapshots.histories.setdefault(
+                (run.group, run.topic, run.epoch), History()
+            )
+            history.add(StoredRun(run, 0, 0, "live", replayed=False))
+
+
 def load_consumers(
     writer: Writer,
     result: ConsumerResult,
     logs: LogOffsets,
     unverified_reasons: Mapping[str, str] = MappingProxyType({}),
+    added: AddedRecords | None = None,
 ) -> None:
     """Write the result of the replay, and the records that are not snapshots.
 
     ``unverified_reasons`` has an explanation for each group whose offsets cannot be trusted because
-    the log is damaged. Users see it in the column ``doubt``.
+    the log is damaged. Users see it in the column ``doubt``. The ``added`` records extend the past,
+    and have no effect on the groups and their offsets.
     """
+    rows = [(row, _record_state(row, logs.readable_prefixes)) for row in result.non_snapshot_rows]
+    rows += added.others if added else ()
     lifecycle_records = [
-        _LifecycleRecord(
-            row, row.decoded, _record_state(row, logs.readable_prefixes), _digest(row.decoded)
-        )
-        for row in result.non_snapshot_rows
+        _LifecycleRecord(row, row.decoded, state, _digest(row.decoded))
+        for row, state in rows
         if row.decoded is not None
     ]
-    on_disk = [item for item in lifecycle_records if item.state != "deleted"]
+    on_disk = [item for item in lifecycle_records if item.state in {"live", "unreachable"}]
     summaries = summarise_commits(result.snapshots, _last_registrations(on_disk))
     _load_recovery(writer, result)
     _load_dispositions(writer, result.snapshots, summaries)
-    rows = (
-        _consumer_row(row, _record_state(row, logs.readable_prefixes))
-        for row in result.non_snapshot_rows
-    )
-    writer.insert("consumer_records", rows)
+    writer.insert("consumer_records", (_consumer_row(row, state) for row, state in rows))
     if isinstance(result, LaterResult):
         load_later(writer, result.later, lambda row: _record_state(row, logs.readable_prefixes))
     writer.insert("lifecycle_records", map(_lifecycle_row, lifecycle_records))
@@ -133,7 +149,12 @@ def load_consumers(
         _find_conflicts(on_disk),
         unverified_reasons,
     )
-    writer.insert("group_lives", _epoch_rows(on_disk, summaries))
+    lives = _epoch_rows(on_disk, summaries)
+    if added is not None:
+        confirmed = on_disk + [item for item in lifecycle_records if item.state == "backup"]
+        summaries = _summarise_with_backups(result.snapshots, added, on_disk, confirmed)
+        lives = _keep_present_states(_epoch_rows(confirmed, summaries), lives)
+    writer.insert("group_lives", lives)
     writer.insert("offset_losses", _loss_rows(summaries))
     writer.insert("committed_offsets", _committed_offset_rows(result, disputed, logs.offsets))
 
@@ -443,6 +464,30 @@ def _epoch_rows(
             "last_commit": summary.last_commit,
             "commits": summary.commits,
         }
+
+
+def _summarise_with_backups(
+    own: Snapshots,
+    added: AddedRecords,
+    on_disk: Iterable[_LifecycleRecord],
+    confirmed: Iterable[_LifecycleRecord],
+) -> Summaries:
+    """Summarise the commits of the log directory and of the backups together."""
+    for key, history in own.histories.items():
+        merged = added.snapshots.histories.setdefault(key, History())
+        for stored in history:
+            merged.add(stored)
+    # A registration that only a backup has, because damage has destroyed it, is not in force.
+    registrations = _last_registrations(confirmed) | _last_registrations(on_disk)
+    return summarise_commits(added.snapshots, registrations)
+
+
+def _keep_present_states(lives: Iterable[Row], own_lives: Iterable[Row]) -> Iterator[Row]:
+    """Only the log directory decides which epoch is current, because a broker reads no backup."""
+    states = {(row["group_name"], row["epoch"]): row["state"] for row in own_lives}
+    for row in lives:
+        state = "unregistered" if row["state"] == "current" else row["state"]
+        yield {**row, "state": states.get((row["group_name"], row["epoch"]), state)}
 
 
 # -- losses --------------------------------------------------------------------------------

@@ -72,12 +72,19 @@ class SnapshotLoader:
         self._ids: dict[HistoryKey, int] = {}
 
     def insert(
-        self, file_id: int, segment: SegmentRef, runs: Iterable[Run], readable_end: int
+        self,
+        file_id: int,
+        segment: SegmentRef,
+        runs: Iterable[Run],
+        readable_end: int,
+        *,
+        state: str | None = None,
     ) -> None:
         """Write the runs of one batch. A broker reads the segment up to byte ``readable_end``.
 
         Of a run, ``first`` and ``last`` are the offsets in its first and last snapshot, and
-        ``address`` says where the first snapshot is in the log.
+        ``address`` says where the first snapshot is in the log. The runs of a backup come with
+        their ``state``.
         """
         rows: list[tuple[Any, ...]] = []
         for full_run in runs:
@@ -91,7 +98,9 @@ class SnapshotLoader:
                     _INSERT_OFFSETS, _base_offset_rows(file_id, run, run_digits)
                 )
                 positions, *columns = _snapshot_columns(run, run_digits)
-                states = _snapshot_states(segment, positions, readable_end)
+                states = (
+                    repeat(state) if state else _snapshot_states(segment, positions, readable_end)
+                )
                 # The last four columns: history_id, state, file_id and log_partition.
                 last_columns = (
                     repeat(history_id),

@@ -1,0 +1,85 @@
+"""Find the backups that the paths of ``--history`` stand for.
+
+A nightly run can rename a backup, move it to an earlier series, or delete it at any time. So a
+backup of a series is known by its time, and its path is looked up when it is needed. Nothing is
+locked, because the run would then fail.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cursus.backup.series.names import STATE_NAME, parse_name, parse_old_series_name
+from inspect_db import sources
+from inspect_db.failure import Failure
+from inspect_db.load.options import BuildError
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A backup, with its ``path`` when it was listed, and the Unix ``time`` at which it was made.
+
+    Without a ``series``, which is the folder that has it, that time is only a guess.
+    """
+
+    path: str
+    time: int
+    series: str | None = None
+
+    def locate(self) -> str | None:
+        """Return the present path, or ``None`` if a nightly run has deleted the backup."""
+        if self.series is None or os.path.lexists(self.path):
+            return self.path
+        with suppress(FileNotFoundError):
+            return next((it.path for it in _list_series(self.series) if it.time == self.time), None)
+        return None
+
+
+def list_backups(paths: Iterable[str]) -> list[Backup]:
+    """List the backups, the newest first and each only once. Raises :class:`BuildError`."""
+    backups: dict[str, Backup] = {}
+    for path in paths:
+        try:
+            for backup in _expand_path(path):
+                backups.setdefault(os.path.realpath(backup.path), backup)
+        except OSError as error:
+            raise BuildError(f"--history {path}: {error.strerror or error}") from None
+        except (Failure, ValueError) as error:
+            raise BuildError(f"--history: {error}") from None
+    return sorted(backups.values(), key=lambda backup: (backup.time, backup.path), reverse=True)
+
+
+def _expand_path(user_path: str) -> list[Backup]:
+    if not user_path.strip():
+        raise Failure("the path is empty")
+    path = os.path.abspath(user_path)
+    if archive := sources.find_enclosing_archive(path):
+        return [Backup(path, int(os.stat(archive).st_mtime))]
+    if member := parse_name(os.path.basename(path)):
+        backup = Backup(path, member.time, os.path.dirname(path))
+        if backup.locate():
+            return [backup]
+    if os.path.isdir(path):
+        members = list(_list_series(path))
+        if members or os.path.lexists(os.path.join(path, STATE_NAME)):
+            return members
+    modified = int(os.stat(path).st_mtime)
+    with sources.open_source(path) as source:
+        source.require_whole_directory()
+        if os.path.isdir(path) and not os.listdir(path):
+            raise Failure(f"{path} is empty. Name a series of backups, a backup or an archive")
+    return [Backup(path, modified)]
+
+
+def _list_series(folder: str) -> Iterator[Backup]:
+    """Yield the backups of a series, and those of the earlier series that it has set aside."""
+    for name in sorted(os.listdir(folder)):
+        path = os.path.join(folder, name)
+        if member := parse_name(name):
+            yield Backup(path, member.time, folder)
+        elif parse_old_series_name(name) and os.path.isdir(path) and not os.path.islink(path):
+            with suppress(FileNotFoundError):
+                yield from _list_series(path)

@@ -1,0 +1,148 @@
+"""Write the records that backups add, and the tables ``history_backups`` and ``history_gaps``."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import count, groupby, islice
+from typing import Final
+
+import numpy as np
+
+from cursus.replay.checks.consumer_state import ConsumerRow
+from cursus.replay.rows.snapshot_runs import Run
+from inspect_db.load.backup_history.matching import KnownLog, Match, Piece
+from inspect_db.load.backup_history.segment_records import (
+    Offsets,
+    decode_other,
+    mark_shared,
+    merge_offsets,
+)
+from inspect_db.load.tables.consumers import AddedRecords
+from inspect_db.load.tables.snapshots import SnapshotLoader
+from inspect_db.load.writer import Writer
+
+#: Number of runs whose rows are in memory together.
+_CHUNK_RUNS: Final = 200
+
+
+def load_backups(writer: Writer, matches: Sequence[Match]) -> None:
+    """Write what became of each backup."""
+    writer.insert(
+        "history_backups",
+        (
+            {
+                "backup": it.copy.path,
+                "outcome": it.problem.outcome if it.problem else "used",
+                "reason": it.problem and str(it.problem),
+                "last_record_at": it.copy.last_record_at,
+                "records": sum(len(piece.offsets) for piece in it.pieces),
+                "unconfirmed": sum(len(one.offsets) for one in it.pieces if not one.is_confirmed),
+            }
+            for it in matches
+        ),
+    )
+
+
+def load_records(writer: Writer, matches: Sequence[Match]) -> AddedRecords:
+    """Write the added snapshots. An update keeps the rows of each piece that is still the same."""
+    connection = writer.connection
+    old_rows = connection.execute("delete from _backup_files returning digest, file_id").fetchall()
+    old_ids = {digest: int(str(file_id)) for digest, file_id in old_rows}
+    new_ids = count(min(old_ids.values(), default=0) - 1, -1)
+    added, loader = AddedRecords(), SnapshotLoader(connection)
+    for backup, piece in ((it.copy.path, piece) for it in matches for piece in it.pieces):
+        state, ref = "backup" if piece.is_confirmed else "unconfirmed", piece.segment.ref
+        digest = hashlib.sha256(piece.sha256 + state.encode() + piece.offsets.tobytes()).digest()
+        old_id = old_ids.pop(digest, None)
+        file_id = old_id or next(new_ids)
+        file_row = {"backup": backup, "path": os.path.join(backup, ref.path), "digest": digest}
+        part = f"{ref.topic}/{ref.partition}"
+        writer.insert("_backup_files", [file_row | {"file_id": file_id, "part": part}])
+        # A file can have two pieces, so its path does not identify one. No real path begins so.
+        ref = replace(ref, path=f"/{file_id}")
+        writer.ids[ref.path] = file_id
+        items = piece.list_items()
+        while chunk := list(islice(items, _CHUNK_RUNS)):
+            runs = [item for item in chunk if isinstance(item, Run)]
+            if old_id is None:
+                loader.insert(file_id, ref, runs, ref.size, state=state)
+            if piece.is_confirmed:
+                added.add_runs(runs)
+            for item in (it for it in chunk if not isinstance(it, Run)):
+                row = ConsumerRow.at(ref, item.address, "live", item.key)
+                row.decoded = decode_other(item)
+                added.others.append((row, state))
+    for table in ("_consumer_records", "_base_offsets"):
+        sql = f"delete from {table} where file_id = ?"
+        connection.executemany(sql, ((file_id,) for file_id in old_ids.values()))
+    return added
+
+
+@dataclass(slots=True)
+class _Gap:
+    """Records that are ``missing`` or ``unconfirmed``, between two times that may be unknown."""
+
+    since: int | None
+    until: int | None
+    missing: int
+    unconfirmed: int
+
+
+def load_gaps(writer: Writer, log: KnownLog) -> None:
+    """Write the spans of time in which some partition lacks records."""
+    gaps = [gap for it in log.pieces.items() for gap in _find_gaps(it[1], log.bases[it[0]])]
+    merged: list[_Gap] = []
+    for gap in sorted(gaps, key=lambda it: it.since or 0):
+        last = merged[-1] if merged else None
+        if last is None or (last.until is not None and (gap.since or 0) > last.until):
+            merged.append(gap)
+            continue
+        last.until = last.until and gap.until and max(last.until, gap.until)
+        last.missing += gap.missing
+        last.unconfirmed += gap.unconfirmed
+    writer.insert(
+        "history_gaps",
+        (
+            {
+                "not_before": gap.since,
+                "not_after": gap.until,
+                "records": gap.missing,
+                "unconfirmed": gap.unconfirmed,
+            }
+            for gap in merged
+        ),
+    )
+
+
+def _find_gaps(pieces: Sequence[Piece], bases: Sequence[int]) -> Iterator[_Gap]:
+    """Find the offsets of one partition that no confirmed record has.
+
+    The records that compaction leaves would split a segment into thousands of gaps, so each
+    segment has at most one.
+    """
+    confirmed = [piece for piece in pieces if piece.is_confirmed]
+    offsets = merge_offsets(piece.offsets for piece in confirmed)
+    doubtful = merge_offsets(piece.offsets for piece in pieces if not piece.is_confirmed)
+    # The first offset that could follow the record before each one.
+    expected = np.concatenate([np.zeros(1, np.uint64), offsets + np.uint64(1)])[:-1]
+    after_holes = np.flatnonzero(offsets > expected)
+    segments = np.searchsorted(np.array(sorted(bases), np.uint64), expected[after_holes], "right")
+    for _, group in groupby(zip(segments.tolist(), after_holes, strict=True), lambda it: it[0]):
+        indexes = [index for _, index in group]
+        first, last = indexes[0], indexes[-1]
+        bounds = np.searchsorted(doubtful, [expected[first], offsets[last]])
+        unconfirmed = int(bounds[1] - bounds[0])
+        yield _Gap(
+            since=_read_time(confirmed, offsets[first - 1 : first]) if first else None,
+            until=_read_time(confirmed, offsets[last : last + 1]),
+            missing=int((offsets[indexes] - expected[indexes]).sum()) - unconfirmed,
+            unconfirmed=unconfirmed,
+        )
+
+
+def _read_time(pieces: Sequence[Piece], offset: Offsets) -> int | None:
+    piece = next(it for it in pieces if mark_shared(offset, it.offsets).any())
+    return piece.segment.read_time(int(offset[0]))

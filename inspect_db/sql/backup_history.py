@@ -1,0 +1,70 @@
+"""Read what ``build --history`` has added to a database, and from when the history is complete."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from cursus.console.terminal import format_quantity
+from cursus.layout import INTERNAL_TOPIC
+from inspect_db.schema import SqlConnection
+from inspect_db.schema.coverage import has_backup_history
+
+#: Consecutive offsets show no gap where the end of a log is lost.
+_IS_END_DOUBTFUL: Final = f"""
+select exists (select 1 from damage where topic = '{INTERNAL_TOPIC}')
+    or not (select ready from consumer_recovery)
+    or exists (select 1 from consumer_groups where doubt is not null)
+"""
+_FIRST_RECORD: Final = """
+select min(at) from (
+    select min(written_at) as at from lifecycle_records where state <> 'deleted'
+    union all
+    select min(first_committed_at) from snapshot_runs
+)
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class HistorySummary:
+    """How many ``records`` the ``used`` backups have added, and how many ``gaps`` remain.
+
+    ``complete_since`` is a stored time, or ``None`` if damage leaves no proof for any span.
+    """
+
+    used: int
+    left_out: int
+    records: int
+    unconfirmed: int
+    gaps: int
+    complete_since: str | None
+
+    def describe(self) -> str:
+        """Give the summary in two sentences."""
+        added = (
+            f"Added {format_quantity(self.records, 'record')} of {INTERNAL_TOPIC} from "
+            f"{format_quantity(self.used, 'backup')}."
+        )
+        if self.complete_since is None:
+            return f"{added} The files do not prove that any part of the history is complete."
+        earlier = "; the table history_gaps shows what is missing before" if self.gaps else ""
+        return f"{added} The history is complete since {self.complete_since[:19]}Z{earlier}."
+
+
+def summarize_history(connection: SqlConnection) -> HistorySummary | None:
+    """Return the summary, or ``None`` if the database was built without backups."""
+    if not has_backup_history(connection):
+        return None
+    counts = connection.execute(
+        "select sum(outcome = 'used'), sum(outcome <> 'used'), sum(records), sum(unconfirmed) "
+        "from history_backups"
+    ).fetchone()
+    gaps, dated_gaps, since = connection.execute(
+        "select count(*), count(not_after), max(not_after) from history_gaps"
+    ).fetchone()
+    if dated_gaps < gaps or connection.execute(_IS_END_DOUBTFUL).fetchone()[0]:
+        since = None
+    elif not gaps:
+        (since,) = connection.execute(_FIRST_RECORD).fetchone()
+    used, left_out, records, unconfirmed = counts
+    return HistorySummary(used, left_out, records, unconfirmed, gaps, since)

@@ -3,7 +3,8 @@
 pyarrow writes the exports as Parquet, DuckDB queries them, and Dask distributes the work.
 
 ==============  ==========================================================================
-``tables``      the types of the exported columns, and the conversion of rows
+``columns``     the exported tables, and the types of their columns
+``tables``      the conversion of rows, and the writing of Parquet files
 ``exports``     the export directory: staging the files of one broker, and publishing them
 ``query``       SQL over all exports
 ``board``       checks one source, and produces its line of the status table

@@ -23,6 +23,7 @@ import duckdb
 
 from cursus.console.terminal import format_quantity
 from inspect_db.failure import Failure
+from inspect_db.fleet.columns import list_column_types
 from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.lexer import words_of
@@ -34,6 +35,7 @@ from inspect_db.sql.scope import read_statement_scope
 _NATIVE_TYPES: Final = re.compile(
     r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)|DECIMAL\(\d+,0\)|FLOAT|DOUBLE|BOOLEAN|BLOB"
 )
+_NO_TABLE: Final = re.compile(r"Catalog Error: Table with name (\w+) does not exist")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +78,7 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                 if uses_times and "records" in {*tables} - words:
                     mentioned_tables.append("records")
                 for table in {"exports", *(mentioned_tables or tables)}:
-                    connection.read_parquet(
-                        _table_glob(folder, table),
-                        union_by_name=True,  # a later release can add columns
-                        hive_partitioning=False,
-                    ).create_view(table)
+                    _create_view(connection, folder, table)
                 notes = [
                     *_report_lost_files(connection, folder, mentioned_tables),
                     *_report_incomplete_tables(connection, mentioned_tables),
@@ -95,7 +93,36 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
         except UnicodeEncodeError:
             raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
         except duckdb.Error as error:
-            raise Failure(" ".join(str(error).partition("\n\nLINE")[0].split())) from None
+            raise Failure(_explain_error(error, tables)) from None
+
+
+def _create_view(connection: duckdb.DuckDBPyConnection, folder: str, table: str) -> None:
+    """Create a view of the files of all brokers, which has every column of this release.
+
+    An earlier release exported fewer columns. DuckDB fills in null only for those that at least one
+    file has, so without the others, a query would depend on which brokers are in the directory.
+    """
+    files = connection.read_parquet(
+        _table_glob(folder, table), union_by_name=True, hive_partitioning=False
+    )
+    nulls = [
+        f'cast(null as {type_}) as "{name}"'
+        for name, type_ in list_column_types().get(table, {}).items()
+        if name not in files.columns
+    ]
+    (files.project(", ".join(["*", *nulls])) if nulls else files).create_view(table)
+
+
+def _explain_error(error: duckdb.Error, tables: list[str]) -> str:
+    """Return the message for an error of DuckDB. ``tables`` are those that the directory has."""
+    missing = _NO_TABLE.match(str(error))
+    if missing and (table := missing[1].lower()) in list_column_types().keys() - tables:
+        # An empty view would read as "there are none".
+        return (
+            f"no export has the table {table}, which earlier releases did not write; "
+            "repeat the export"
+        )
+    return " ".join(str(error).partition("\n\nLINE")[0].split())
 
 
 @contextmanager
@@ -224,9 +251,8 @@ def _report_untimed(connection: duckdb.DuckDBPyConnection, topic: object) -> Ite
         "select broker, count(*) from records where appended_at is null and state <> 'deleted' "
         "and coalesce(topic = ?, topic <> '__consumer_offsets') group by 1 order by 1"
     )
-    has_column = "appended_at" in connection.view("records").columns
     name = topic if isinstance(topic, str) else None
-    if has_column and (counts := dict(connection.execute(sql, [name]).fetchall())):
+    if counts := dict(connection.execute(sql, [name]).fetchall()):
         brokers = f"{format_quantity(len(counts), 'broker')} ({_list_first_names([*counts])})"
         yield f"{describe_untimed(sum(counts.values()))}, for {brokers}"
 

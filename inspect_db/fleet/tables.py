@@ -1,7 +1,5 @@
 """Write the documented tables and views of a database as Parquet files, for ``exports``.
 
-The types come from the schema and never from the rows, so the files of all brokers fit together.
-
 Parquet text must be UTF-8, but a name can contain any bytes. Such a byte is written as ``\\xff``,
 and the column ``NAME_raw`` then has the exact name. In all other rows, that column is null.
 
@@ -26,53 +24,35 @@ import pyarrow.parquet as pq
 
 from cursus.console.progress import tick
 from cursus.console.terminal import format_quantity
-from inspect_db.schema import SchemaObject, empty_database, schema_objects
-from inspect_db.schema.columns import TEXTS, column_kind
+from inspect_db.fleet.columns import (
+    EXPORTS,
+    RAW_SUFFIX,
+    ColumnType,
+    list_column_types,
+    list_exported_tables,
+)
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.sql.gaps import Gap, summarise_gaps
 
-#: The table that lists the exported tables of each broker, and what they lack.
-EXPORTS: Final = "exports"
 #: Rows are written when they take this much memory.
 GROUP_BYTES: Final = 48 << 20
 _MAX_BATCH_ROWS: Final = 2000
-_RAW_SUFFIX: Final = "_raw"
-#: The type of the columns whose numbers do not fit in 64 bits.
-_WIDE: Final = pa.decimal128(38, 0)
-
-
-def list_exported_tables() -> dict[str, SchemaObject]:
-    """Return the tables and views to export. ``committed_records`` would double the size."""
-    return {name: value for name, value in schema_objects().items() if name != "committed_records"}
-
-
-def _arrow_type(name: str, declared: str) -> Any:
-    if declared == "TEXT" or column_kind(name) in TEXTS:
-        return pa.string()
-    if declared == "INTEGER" or column_kind(name) == "signed":
-        return pa.int64()
-    if column_kind(name) == "bytes":
-        return pa.binary()
-    return _WIDE if column_kind(name) == "wide" else pa.uint64()
+_ARROW_TYPES: Final[dict[ColumnType, Any]] = {
+    "varchar": pa.string(),
+    "blob": pa.binary(),
+    "bigint": pa.int64(),
+    "ubigint": pa.uint64(),
+    "decimal(38, 0)": pa.decimal128(38, 0),
+}
 
 
 @cache
 def schemas() -> dict[str, Any]:
-    """Return the Arrow schema of each exported table. The first column is ``broker``."""
-    by_table = {}
-    with empty_database() as connection:
-        for table, schema_object in list_exported_tables().items():
-            sql = "select name, type from pragma_table_xinfo(?)"
-            declared = {name: str(type_) for name, type_ in connection.execute(sql, (table,))}
-            fields = [(name, _arrow_type(name, declared[name])) for name in schema_object.columns]
-            raw = [
-                (name + _RAW_SUFFIX, pa.binary())
-                for name in schema_object.columns
-                if column_kind(name) == "name" and declared[name] != "TEXT"
-            ]
-            by_table[table] = pa.schema([("broker", pa.string()), *fields, *raw])
-    texts = [(name, pa.string()) for name in ("broker", "table_name", "lacks")]
-    return by_table | {EXPORTS: pa.schema([*texts, ("row_count", pa.int64())])}
+    """Return the Arrow schema of each exported table."""
+    return {
+        table: pa.schema([(name, _ARROW_TYPES[type_]) for name, type_ in types.items()])
+        for table, types in list_column_types().items()
+    }
 
 
 def write(
@@ -171,7 +151,7 @@ def _convert_rows(
                 arrays[name] = _convert_column(values, type_)
             except (pa.ArrowException, TypeError, OverflowError):
                 if type_ == pa.string():
-                    arrays[name], arrays[name + _RAW_SUFFIX] = _convert_names(values)
+                    arrays[name], arrays[name + RAW_SUFFIX] = _convert_names(values)
                 else:
                     arrays[name] = _convert_numbers(values, type_)
                     if lost := arrays[name].null_count - values.count(None):

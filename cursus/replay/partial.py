@@ -84,8 +84,17 @@ def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
         f"such as {example}"
     )
     directories = sorted({path.partition("/")[0] for path in omitted})
+    has_consumer_records = any(
+        topic == layout.INTERNAL_TOPIC and any(scan.record_count for scan in partition.log.segments)
+        for (topic, _), partition in plan.partitions.items()
+    )
     archive_finding = finding(
-        INCREMENTAL, "", message=text, omitted=len(omitted), within=directories
+        INCREMENTAL,
+        "",
+        message=text,
+        omitted=len(omitted),
+        within=directories,
+        consumer_records=has_consumer_records,
     )
     logs = [partition.log for partition in plan.partitions.values()]
     in_segments = {

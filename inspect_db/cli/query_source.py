@@ -55,7 +55,7 @@ class QuerySource(ExitStack):
         """Return a connection that has the data for ``query``, an SQL text or named query."""
         if self._connection is None or (self._built_without_payloads and reads_payloads(query)):
             path = self._find_or_build(with_payloads=reads_payloads(query))
-            has_log_files = self._source and self._source.kind in {"directory", "topic"}
+            has_log_files = self._source and self._source.has_files
             evidence = self._evidence or (self._source if has_log_files else None)
             self._connection = self.enter_context(open_for_queries(path, evidence, self._attached))
         return self._connection

@@ -46,7 +46,7 @@ def check(database: str, evidence: str | None) -> None:
 
 def has_records(paths: Sequence[str]) -> bool:
     """Is this a single source whose records can be read? Raises :class:`Failure`."""
-    return len(paths) == 1 and sources.open_cached_source(paths[0]).kind in {"directory", "topic"}
+    return len(paths) == 1 and sources.open_cached_source(paths[0]).has_files
 
 
 @contextmanager

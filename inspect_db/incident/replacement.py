@@ -26,7 +26,6 @@ from cursus.evidence.checksums import find_backup_change
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
-from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
@@ -63,9 +62,7 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     # One command cannot unpack an archive inside an archive. In that case, the backup's path in the
     # outer archive differs from the path to which it was extracted.
     unpackable = source.location.path.endswith(_get_path_in_archive(backup))
-    faulty = (
-        select_faults(plan.findings) or find_backup_change(plan.findings) or is_incremental(plan)
-    )
+    faulty = select_faults(plan.findings) or find_backup_change(plan.findings)
     # The records of a partition that no broker opens would not be served: for example, a broker
     # deletes them when it finishes an interrupted truncation.
     serves_all_logs = all(

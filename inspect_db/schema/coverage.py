@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cursus.layout import INTERNAL_TOPIC
+from cursus.layout import INTERNAL_TOPIC, JOURNAL, MANIFEST
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from inspect_db.schema import SqlConnection
 
@@ -89,6 +89,24 @@ _WITHOUT_LOGS: Final = _Provided(
         ("group_partitions", "place lag log_start log_end"),
     )
 )
+#: What any incremental archive adds to the files of topics. ``committed_records`` needs
+#: ``transaction_partitions``, which the markers in the logs fill. The other tables have a row which
+#: says that the result is unknown.
+_ANY_INCREMENTAL: Final = _Provided(
+    "transaction_partitions incidents impact way_out incomplete_transactions",
+    unknown=(("topics", "missing_partitions"),),  # a partition that is left out is not missing
+)
+#: What a part of ``__consumer_offsets`` provides: its records, but not the state of any group.
+_SOME_CONSUMER_RECORDS: Final = _Provided(
+    "_histories _consumer_records _base_offsets lifecycle_records initial_offsets "
+    "later_consumer_records later_consumer_items"
+)
+_JOURNAL: Final = _Provided("journal_frames transactions staged_records staged_offsets")
+_WITHOUT_JOURNAL: Final = _Provided(
+    unknown=(("transaction_partitions", "staged_records staged_offsets"),)
+)
+#: Without the manifest, a build takes every topic for undeclared.
+_WITHOUT_MANIFEST: Final = _Provided(unknown=(("topics", "declared undeclared_partitions"),))
 #: What no report has.
 _ANY_REPORT: Final = _Provided(
     unknown=(
@@ -156,10 +174,7 @@ class Coverage:
             if detail["topic"] == INTERNAL_TOPIC:
                 parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
         elif code == INCREMENTAL:
-            evidence, parts = "an incremental archive", [_TOPIC_FILES]
-            # ``within`` lists the directories from which the archive omits files.
-            if INTERNAL_TOPIC not in detail["within"]:
-                parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
+            evidence, parts = "an incremental archive", _list_provided_by_archive(detail)
         else:
             evidence, parts = "JSON reports", _list_provided_by_reports(detail)
         unknown: dict[str, frozenset[str]] = {}
@@ -180,6 +195,11 @@ class Coverage:
             "and an empty value can mean unknown."
         )
 
+    @property
+    def omits_manifest(self) -> bool:
+        """Was the manifest left out of an archive? Then the state of each topic is unknown."""
+        return "declared" in self.unknown.get("topics", ())
+
     def explain_missing(self, what: str = "this data") -> str:
         """The message for something that needs more evidence. It contains no quotes."""
         return f"{_BUILT_FROM} {self.evidence}, so it does not include {what}. {_REBUILD_ADVICE}"
@@ -193,6 +213,23 @@ class Coverage:
         if query == "unread" and has_lag and "committed_offsets" in self.tables:
             return f"{message} The view consumer_lag has the lag in offsets."
         return message
+
+
+def _list_provided_by_archive(detail: Mapping[str, Any]) -> list[_Provided]:
+    """List what an incremental archive provides.
+
+    ``within`` has the files at the top of the log directory that the archive omits, and the
+    directories from which it omits any. Earlier releases did not store ``consumer_records``.
+    """
+    omitted = detail["within"]
+    parts = [_TOPIC_FILES, _ANY_INCREMENTAL, _WITHOUT_JOURNAL if JOURNAL in omitted else _JOURNAL]
+    if MANIFEST in omitted:
+        parts.append(_WITHOUT_MANIFEST)
+    if INTERNAL_TOPIC not in omitted:
+        parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS, _Provided("_stalls")]
+    elif detail.get("consumer_records"):
+        parts.append(_SOME_CONSUMER_RECORDS)
+    return parts
 
 
 def _list_provided_by_reports(detail: Mapping[str, Any]) -> list[_Provided]:

@@ -29,6 +29,9 @@ def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
             _clear_table(connection, name, sql, unknown_columns)
         elif unknown_columns:
             _clear_view(connection, name, sql, unknown_columns)
+    if coverage.omits_manifest:
+        connection.execute("update topics set state = 'unknown'")
+        replace_with_failing_view(connection, "orphan_directories", coverage.explain_missing())
     connection.execute("commit")
 
 
@@ -38,11 +41,12 @@ def _column_names(connection: apsw.Connection, table: str, *, generated: bool = 
 
 
 def replace_with_failing_view(connection: apsw.Connection, table: str, message: str) -> None:
-    """Replace a table by a view that fails with ``message``, which must contain no quotes."""
+    """Replace a table or view by a view that fails with ``message``, which has no quotes."""
     # Only a trigger can call raise(). An invalid JSON path is an error that quotes any text.
     columns = ", ".join(f'null as "{name}"' for name in _column_names(connection, table))
+    ((kind,),) = connection.execute("select type from sqlite_schema where name = ?", (table,))
     connection.execute(
-        f"drop table {table}; "
+        f"drop {kind!s} {table}; "
         f"create view {table} as select {columns} where json_extract('{{}}', '{message}')"
     )
 

@@ -4,6 +4,7 @@ Every command that reads evidence calls :func:`open_source`, and gets a :class:`
 
 =================  ======================================================================
 ``directory``      a log directory, on disk or at any depth of a tar or zip archive
+``incremental``    a log directory in an incremental archive, which omits some of its files
 ``topic``          the directory of one topic, on disk or in an archive
 ``reports``        JSON reports of ``cursus-storage``: files, or a directory or archive
 ``database``       a database of ``inspect-db build``
@@ -177,10 +178,10 @@ def _add_archive_details(source: Source, candidate: Candidate) -> Source:
 
     if reason := _describe_skipped_member(candidate):
         raise Failure(f"{candidate.archive} {reason}")
-    location = replace(
-        source.location,
-        archived=archive_origin.describe_archiving(source.location, candidate.unpacked),
-    )
+    archived = archive_origin.describe_archiving(source.location, candidate.unpacked)
+    location = replace(source.location, archived=archived)
+    if source.kind == "directory" and archived.omitted:
+        source = replace(source, kind="incremental")
     return replace(source, location=location, is_uncompressed_tar=candidate.is_uncompressed_tar)
 
 

@@ -34,7 +34,7 @@ class Source:
     ``is_uncompressed_tar`` means that the warning about an archive without a checksum applies.
     """
 
-    kind: Literal["directory", "topic", "reports", "database"]
+    kind: Literal["directory", "incremental", "topic", "reports", "database"]
     location: Location
     archive: str | None = None
     reports: Reports | None = None
@@ -47,8 +47,16 @@ class Source:
         """The absolute path for messages and databases. It can lead into an archive."""
         return self.location.name
 
+    @property
+    def has_files(self) -> bool:
+        """Does the input have files of a broker, from which records can be read?"""
+        return self.kind not in {"reports", "database"}
+
     def require_whole_directory(self) -> Location:
-        """Return the location of a whole log directory. Raises :class:`Failure` otherwise."""
+        """Return the location of a log directory, and raise :class:`Failure` for other input.
+
+        An incremental archive passes, because the result of its check says what it omits.
+        """
         if self.kind == "topic":
             hint = (
                 ""

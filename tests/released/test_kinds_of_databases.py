@@ -100,6 +100,10 @@ def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
                 # The groups that only the older release knew were missing.
                 groups = {row["group_name"] for row in then["rows"]}
                 now = {"rows": [row for row in now["rows"] if row["group_name"] in groups]}
+            if kind == "incremental-archive":  # partitions that it omits counted as missing
+                if name == "table declared_without_storage":
+                    continue
+                columns.discard("missing_partitions")
             if (kind, name) == ("orphan", "query copies"):
                 then = {"rows": list(map(with_live_file_first, then["rows"]))}
             assert values(now, sorted(columns)) == values(then, sorted(columns)), name

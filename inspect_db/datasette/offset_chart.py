@@ -3,9 +3,10 @@
 The input is the ``timeline`` of :mod:`inspect_db.pages.consumers.offset_history`, in which each
 point is one snapshot of the group's offsets, and ``lives`` lists the group's epochs.
 
-Each partition is a line of steps, and each lifecycle epoch is a band. A dashed line marks where
-the group began again without its offsets. A snapshot that a broker rejects is not part of a line.
-It has rings instead, which link to its record.
+Each partition is a line of steps, and each lifecycle epoch is a band. Where commits are no longer
+on disk, the line is a dashed slope, because a flat step would look like an outage. A vertical line
+marks where the group began again without its offsets. A snapshot that a broker rejects is not part
+of a line. It has rings instead, which link to its record.
 
 The time axis ends at the timeline's ``last_event``, if it has one. After the last commit of the
 current epoch, each line goes on as dots, so that a group that has stopped does not look healthy.
@@ -221,14 +222,10 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
     ]
     for index in range(len(timeline["series"])):
         for epoch, epoch_points in groupby(accepted, key=lambda item: item[0]["epoch"]):
-            steps = [
-                (position, axes.offsets.y(offset))
-                for point, position in epoch_points
-                if (offset := point["offsets"][index]) is not None
-            ]
+            drawn = [item for item in epoch_points if item[0]["offsets"][index] is not None]
+            steps = [(x, axes.offsets.y(point["offsets"][index])) for point, x in drawn]
             if steps:
-                path = "M{:.2f} {:.1f}".format(*steps[0])
-                path += "".join(f"H{x:.2f}V{y:.1f}" for x, y in steps[1:])
+                path, gaps = _trace_steps(steps, [point["follows_gap"] for point, _ in drawn])
                 # Even with length 0, the round ends of the line make a single commit visible.
                 path += f"h{axes.commit_width:.2f}"
                 # A flat line that is less than one percent wide is drawn as a dot.
@@ -239,8 +236,24 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                 yield Markup('<path class="series s{}{}" d="{}"/>').format(
                     index, " dot" if is_dot else "", path
                 )
+                if gaps:
+                    yield Markup('<path class="series s{} gap" d="{}"/>').format(index, gaps)
                 if axes.times and epoch == _find_current_epoch(timeline):
                     yield draw_silence(*steps[-1], f"s{index}")
+
+
+def _trace_steps(
+    steps: Sequence[tuple[float, float]], follows_gap: Sequence[bool]
+) -> tuple[str, str]:
+    """Return the path of the known steps, and the path across the gaps between them."""
+    known, gaps = "M{:.2f} {:.1f}".format(*steps[0]), ""
+    for (start, (x, y)), is_gap in zip(pairwise(steps), follows_gap[1:], strict=True):
+        if is_gap:
+            known += f"h0M{x:.2f} {y:.1f}"
+            gaps += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
+        else:
+            known += f"H{x:.2f}V{y:.1f}"
+    return known, gaps
 
 
 def _draw_marks(timeline: JsonObject, axes: _Axes, urls: PageUrls) -> Iterator[Markup]:

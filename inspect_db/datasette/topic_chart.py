@@ -127,7 +127,9 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
         ),
     )
     features = {point["between"] for line in lines for point in line["points"][1:]} - {"nothing"}
-    features |= {"missing" for line in lines if line["points"][0]["between"] == "missing"}
+    # A line can begin before the span, and then the gap before that point is not in the chart.
+    starts = [it["points"][0] for it in lines if not _begins_before(it, axes.times)]
+    features |= {"missing" for point in starts if point["between"] == "missing"}
     features |= {"epoch" for line in lines if _begins_epoch(line)} | {"reset" for _ in marked}
     features |= {"silence" for line in lines if line["holds"] and line["has_last_commit"]}
     features |= {"log_gap" if it["offset"] is None else "log" for it in appends["points"]}
@@ -273,11 +275,15 @@ def _begins_epoch(line: JsonObject) -> bool:
     return bool(line["epoch"] > 1 and line["points"][0]["between"] == "nothing")
 
 
+def _begins_before(line: JsonObject, times: TimeAxis) -> bool:
+    return to_datetime(line["points"][0]["at"]) < times.begin
+
+
 def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup]:
     """Mark the first point of a line if it begins a new epoch, or if earlier commits are gone."""
     for line in group["lines"]:
         first = line["points"][0]
-        if to_datetime(first["at"]) < axes.times.begin:
+        if _begins_before(line, axes.times):
             continue
         if first["between"] == "missing":
             shape, text = "M-3.5 -3.5h7v7h-7z", "earlier commits are no longer on disk"

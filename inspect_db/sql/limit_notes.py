@@ -29,7 +29,7 @@ from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import read_query_scope
-from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
+from inspect_db.sql.table_limits import LIMITS, HistoryNote, IncompleteNote, Limit
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
@@ -161,8 +161,8 @@ def _notes_on_table_limit(
     if query.name not in limit.queries:
         return ()
     note = run_cached(limit.describe, connection, read_query_scope(values))
-    if note and limit.omits_commits and query.if_commits_are_missing:
-        note = IncompleteNote(f"{note} {query.if_commits_are_missing}")
+    if isinstance(note, HistoryNote) and query.if_commits_are_missing:
+        note = note.add_consequence(f"{query.if_commits_are_missing}.")
     return (note,) if note else ()
 
 

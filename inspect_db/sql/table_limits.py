@@ -15,22 +15,55 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Final
+from datetime import datetime, timedelta
+from typing import Any, Final
 
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from cursus.replay.partial import ONE_TOPIC, REPORTS
 from inspect_db.schema import SqlConnection
-from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.sql.catalogue import require_group_filter
 from inspect_db.sql.scope import EVERYTHING, Scope
-from inspect_db.values import from_name, to_sql_name
+from inspect_db.values import SqlValue, from_name, to_sql_name
 
 
 class IncompleteNote(str):
     """A note which says that a limit or a known loss has made the result incomplete."""
 
     __slots__ = ()
+
+
+class HistoryNote(IncompleteNote):
+    """A note on the missing history of groups. It ends with ``advice``, which can be empty."""
+
+    facts: str
+    advice: str
+
+    @classmethod
+    def of(cls, facts: str, advice: str) -> HistoryNote:
+        note = cls(f"{facts} {advice}" if advice else facts)
+        note.facts, note.advice = facts, advice
+        return note
+
+    def add_consequence(self, sentence: str) -> HistoryNote:
+        """Return the note with a sentence on what it means for one result or page."""
+        return self.of(f"{self.facts} {sentence}", self.advice)
+
+    def drop_advice_given_in(self, notes: Sequence[str]) -> HistoryNote:
+        """Return the note without its advice if one of the other ``notes`` already has that."""
+        is_given = any(isinstance(note, HistoryNote) and note.advice for note in notes)
+        return self.of(self.facts, "") if is_given else self
+
+
+def advise_on_history(connection: SqlConnection, schema: str = "main") -> str:
+    """Say how to get the compacted history of groups, or nothing if backups cannot supply it."""
+    if coverage_of(connection, schema):  # backups are compared with a whole log directory
+        return ""
+    return (
+        "If you have older backups, build the database again with `--history BACKUPS` to add the "
+        "history that they contain."
+    )
 
 
 class _UnrelatedNote(str):
@@ -42,8 +75,15 @@ class _UnrelatedNote(str):
 
 
 def fold_unrelated_notes(notes: Sequence[str]) -> list[str]:
-    """Replace the notes that probably do not matter by one short line for each database."""
-    folded = [note for note in notes if not isinstance(note, _UnrelatedNote)]
+    """Replace the notes that probably do not matter by one short line for each database.
+
+    The advice on missing history remains only in the first note that has it.
+    """
+    folded = [
+        note.drop_advice_given_in(notes[:index]) if isinstance(note, HistoryNote) else note
+        for index, note in enumerate(notes)
+        if not isinstance(note, _UnrelatedNote)
+    ]
     unrelated = [note for note in notes if isinstance(note, _UnrelatedNote)]
     for schema in dict.fromkeys(note.schema for note in unrelated):
         own = [note for note in unrelated if note.schema == schema]
@@ -69,25 +109,18 @@ class Limit:
     #: If there are any, the limit affects only a statement that reads one of these columns.
     columns: tuple[str, ...] = ()
     omits_rows: bool = True
-    #: The note on a named query then ends with the line "if commits are missing" of its header.
-    omits_commits: bool = False
     #: If the names are topics: the few words that remain if a statement quotes only other topics.
     summary: str = ""
+    #: If the limit is about the history of groups: selects the time after which nothing is missing,
+    #: or null. The time replaces ``{time}`` in ``end_text``, and the note is a ``HistoryNote``.
+    end_sql: str = ""
+    end_text: str = ""
 
     def describe(
         self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
     ) -> str | None:
         """Return the note, or ``None`` if the database does not have this limit in ``scope``."""
-        sql = self.sql if scope.group is None else require_group_filter(self.sql)
-        values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
-        # Only a name without a schema finds the views of :mod:`inspect_db.compat.in_place`.
-        prefix = "" if schema == "main" else f'"{schema}".'
-        try:
-            rows = connection.execute(sql.format(schema, prefix=prefix), values).fetchall()
-        except Exception as error:  # sqlite3 and apsw have no common error class
-            if missing_evidence_message(error) is None:
-                raise
-            return None  # every result from partial evidence has a note of its own
+        rows = _select(connection, self.sql, scope, schema)
         remarks = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
         if not remarks:
             return None
@@ -98,12 +131,40 @@ class Limit:
             ies="ies" if names[1:] else "y",
         )
         note = note if schema == "main" else f"{schema}: {note}"
+        if self.end_sql:
+            for (end,) in _select(connection, self.end_sql, scope, schema):
+                if time := _format_next_second(end):
+                    note += f" {self.end_text.format(time=time)}"
+            return HistoryNote.of(note, advise_on_history(connection, schema))
         is_unquoted = scope.topic is None and names[0] not in scope.quoted
         if self.summary and is_unquoted and _has_any_topic(connection, schema, scope.quoted):
             unrelated = _UnrelatedNote(note)
             unrelated.schema, unrelated.summary, unrelated.topics = schema, self.summary, names
             return unrelated
         return IncompleteNote(note) if self.omits_rows else note
+
+
+def _select(connection: SqlConnection, sql: str, scope: Scope, schema: str) -> list[Any]:
+    """Return the rows that the SQL of a limit selects in ``scope``."""
+    sql = sql if scope.group is None else require_group_filter(sql)
+    values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
+    # Only a name without a schema finds the views of :mod:`inspect_db.compat.in_place`.
+    prefix = "" if schema == "main" else f'"{schema}".'
+    try:
+        return list(connection.execute(sql.format(schema, prefix=prefix), values))
+    except Exception as error:  # sqlite3 and apsw have no common error class
+        if missing_evidence_message(error) is None:
+            raise
+        return []  # every result from partial evidence has a note of its own
+
+
+def _format_next_second(stored_time: SqlValue) -> str | None:
+    """Round a time up, so that the note stays true. A user can paste the result as a parameter."""
+    try:
+        time = datetime.fromisoformat(str(stored_time)[:19]) + timedelta(seconds=1)
+    except (ValueError, OverflowError):
+        return None
+    return f"{time.isoformat()}Z"
 
 
 def _has_any_topic(connection: SqlConnection, schema: str, names: frozenset[str]) -> bool:
@@ -115,14 +176,19 @@ def _has_any_topic(connection: SqlConnection, schema: str, names: frozenset[str]
 _MAY_HAVE_READ_TOPIC: Final = """(
     :topic is null or coalesce(max(nullif(topic, '') = :topic or topic glob '*[*?]*'), true)
 )"""
-#: The groups with missing commits. The revisions of a group, topic and epoch are consecutive, and
-#: so are the epochs of a group. So a gap shows that commits are gone, and the records around the
-#: gap show when they were made. Without a span of time, every gap counts. An unknown time never
-#: rules out a gap. A row of ``snapshot_runs`` summarises commits with consecutive revisions.
+#: The gaps in the histories of groups. The revisions of a group, topic and epoch are consecutive,
+#: and so are the epochs of a group. So a gap shows that records are gone, and the records around it
+#: give the times at which it ``began`` and ``ended``. The three parts find:
 #:
-#: Commits and registrations can be in different partitions, which are compacted separately. So all
-#: commits of an ended epoch can be gone without such a gap, which the last part looks for.
-_GROUPS_WITH_GAPS: Final = f"""
+#: 1. Missing revisions. A row of ``snapshot_runs`` summarises commits with consecutive revisions.
+#: 2. Missing registrations. A registration and its tombstone each take one epoch. Such a gap
+#:    ``hides_commits`` unless each of its epochs still has commits, which the first part examines.
+#: 3. Ended epochs that have lost all commits in a topic. Commits and registrations can be in
+#:    different partitions, which are compacted separately.
+#:
+#: Compaction keeps a group's last commit in each topic. So an epoch can have lost all its commits
+#: only if a later epoch has some.
+_GAPS: Final = f"""
 with runs as materialized (
     select *, (
         select revision from "{{0}}".snapshots
@@ -133,8 +199,41 @@ with runs as materialized (
     from "{{0}}".snapshot_runs as r
     where +first_revision > 1 -- with the plus, SQLite reads the index of runs, not every commit
       and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
+),
+epoch_gaps as materialized (
+    select group_name, began, ended, exists (
+        select 1 from "{{0}}"._histories
+        where group_name = l.group_name and epoch > l.first_missing
+          and (:topic is null or topic = :topic)
+    ) and (l.epoch - first_missing + 1) / 2 > (
+        select count(*) from "{{0}}".group_lives
+        where group_name = l.group_name and epoch >= l.first_missing and epoch < l.epoch
+          and commits > 0
+    ) as hides_commits
+    from (
+        select group_name, epoch, lag(written_at) over by_epoch as began, written_at as ended,
+            lag(epoch + iif(type = 'group_registration', 2, 1), 1, 1) over by_epoch as first_missing
+        from "{{0}}".lifecycle_records
+        where :group is null or group_name = :group
+        window by_epoch as (partition by group_name order by epoch, written_at)
+    ) as l
+    where epoch > first_missing
+),
+last_epochs as materialized (
+    select group_name, topic, max(epoch) as epoch from "{{0}}"._histories
+    where (:group is null or group_name = :group) and (:topic is null or topic = :topic)
+      and epoch > 1 and exists (
+        select 1 from "{{0}}".files where topic = '{INTERNAL_TOPIC}' and marker_bytes is not null
+      )
+    group by group_name, topic
 )
-select group_name from runs as r
+select group_name, coalesce(
+    (select min(committed_at) from "{{0}}".snapshots
+     where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
+    (select min(written_at) from "{{0}}".lifecycle_records
+     where (group_name, epoch) = (r.group_name, r.epoch))
+) as began, first_committed_at as ended, true as hides_commits
+from runs as r
 where first_revision - 1 > coalesce(previous, 0)
   and first_revision - 1 > (
     select coalesce(max(i.revision), 0)
@@ -142,33 +241,53 @@ where first_revision - 1 > coalesce(previous, 0)
     join "{{0}}".initial_offsets as i using (file_id, position)
     where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.epoch)
   )
-  and coalesce(:since < first_committed_at, true)
-  and coalesce(:until >= coalesce(
-    (select min(committed_at) from "{{0}}".snapshots
-     where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
-    (select min(written_at) from "{{0}}".lifecycle_records
-     where (group_name, epoch) = (r.group_name, r.epoch))
-  ), true)
-union
-select group_name from "{{0}}".lifecycle_records as l
-where epoch > 1 and (:group is null or group_name = :group)
+union all
+select * from epoch_gaps as g
+where hides_commits or :topic is null or (
+    select {_MAY_HAVE_READ_TOPIC} from "{{0}}".lifecycle_records where group_name = g.group_name
+)
+union all
+select l.group_name, l.began, coalesce(l.ended, (
+    select written_at from "{{0}}".lifecycle_records
+    where group_name = l.group_name and epoch > l.epoch order by epoch limit 1
+)), true
+from last_epochs as t
+cross join "{{0}}".group_lives as l on l.group_name = t.group_name and l.epoch < t.epoch
+where l.state = 'over'
+  and (l.topic = t.topic or t.topic glob replace(substr(l.topic, 1, 10000), '[', '[[]'))
   and not exists (
-    select 1 from "{{0}}".lifecycle_records where group_name = l.group_name and epoch <= 1
-  )
-group by group_name
-having coalesce(:since < min(written_at), true) and {_MAY_HAVE_READ_TOPIC}
-union
-select group_name from "{{0}}".group_lives as l
-where state = 'over' and commits = 0
-  and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
-  and coalesce(:since < ended, true) and coalesce(:until >= began, true)
-  and exists (
-    select 1 from "{{0}}".snapshot_runs where (group_name, topic) = (l.group_name, l.topic)
-  )
-  and exists (
-    select 1 from "{{0}}".files where topic = '__consumer_offsets' and marker_bytes is not null
+    select 1 from "{{0}}".snapshot_runs
+    where (group_name, topic, epoch) = (l.group_name, t.topic, l.epoch)
   )
 """
+#: Without a span of time, every gap counts. An unknown time never rules out a gap.
+_IS_IN_SPAN: Final = "coalesce(:since < ended, true) and coalesce(:until >= began, true)"
+#: The time at which the last of some gaps ended, or null if the end of one is unknown. A clock can
+#: have gone back during a gap, and a record without a time has one from the year 1 or 1970.
+_LAST_END: Final = """
+iif(min(coalesce(ended, '')) >= '1971', max(max(ended, coalesce(began, ''))), null)
+"""
+
+
+def _select_groups_with_gaps(condition: str) -> str:
+    return f"""
+    select distinct group_name from ({_GAPS}) as gaps
+    where {_IS_IN_SPAN} and ({condition}) order by group_name
+    """
+
+
+def _select_end_of_gaps(condition: str) -> str:
+    """The span does not count here, because the note promises that nothing later is missing."""
+    return f"select {_LAST_END} from ({_GAPS}) as gaps where {condition}"
+
+
+def _unless_group_rules_out(condition: str) -> str:
+    """Keep the gaps of the groups that meet ``condition``, or whose state is unknown."""
+    return f"""not exists (
+        select 1 from "{{0}}".consumer_groups as g
+        where g.group_name = gaps.group_name and not ({condition})
+    )"""
+
 
 MISSING_COMMITS: Final = Limit(
     tables=(
@@ -176,65 +295,71 @@ MISSING_COMMITS: Final = Limit(
         *("offset_revisions", "group_lives", "events"),
     ),
     queries=("forward_steps", "group_lives", "offset_history", "offsets_at", "timeline"),
-    sql=f"""
-    select group_name from ({_GROUPS_WITH_GAPS})
-    where coalesce(:kind not in ('transaction', 'abort'), true)
-    order by group_name
-    """,
+    sql=_select_groups_with_gaps("coalesce(:kind not in ('transaction', 'abort'), true)"),
     text="earlier revisions of group{s} {names} are no longer on disk, usually because "
     "compaction has removed them.",
-    omits_commits=True,
+    end_sql=_select_end_of_gaps("true"),
+    end_text="The missing revisions are from before {time}.",
+)
+#: A chart shows only commits, so a missing registration does not make its lines doubtful.
+MISSING_COMMITS_IN_CHART: Final = replace(
+    MISSING_COMMITS, tables=(), queries=(), sql=_select_groups_with_gaps("hides_commits")
 )
 #: A group in epoch 1 was never deleted, and a broker lets no offset move back. So it has lost no
 #: offset and has no commit of an ended epoch, whatever compaction has removed.
 _HAD_EARLIER_EPOCH: Final = "epoch is not 1"
-_AMONG_GROUPS: Final = """
-select group_name from ({gaps}) as gaps
-where not exists (
-    select 1 from "{{0}}".consumer_groups as g
-    where g.group_name = gaps.group_name and not ({condition})
-)
-order by group_name
-"""
 _MISSING_COMMITS_OF_EPOCHS: Final = replace(
     MISSING_COMMITS,
     tables=("offset_losses", "lifecycle_epochs"),
     queries=("offset_losses", "topic_history", "late_commits", "ignored_commits"),
-    sql=_AMONG_GROUPS.format(gaps=_GROUPS_WITH_GAPS, condition=_HAD_EARLIER_EPOCH),
+    sql=_select_groups_with_gaps(_unless_group_rules_out(_HAD_EARLIER_EPOCH)),
+    end_sql=_select_end_of_gaps(_unless_group_rules_out(_HAD_EARLIER_EPOCH)),
 )
 #: Only where records are gone does it matter when a group passed them.
+_MAY_HAVE_PASSED_LOSS: Final = _unless_group_rules_out(f"""
+    {_HAD_EARLIER_EPOCH} or g.topic glob '*[*?]*'
+    or exists (select 1 from "{{0}}".partitions where topic = g.topic and base_offset > 0)
+    or exists (select 1 from "{{0}}".damage where topic = g.topic)
+""")
 _MISSING_COMMITS_AT_LOSSES: Final = replace(
     MISSING_COMMITS,
     tables=(),
     queries=("never_received",),
-    sql=_AMONG_GROUPS.format(
-        gaps=_GROUPS_WITH_GAPS,
-        condition=f"""
-        {_HAD_EARLIER_EPOCH} or g.topic glob '*[*?]*'
-        or exists (select 1 from "{{0}}".partitions where topic = g.topic and base_offset > 0)
-        or exists (select 1 from "{{0}}".damage where topic = g.topic)
-        """,
-    ),
+    sql=_select_groups_with_gaps(_MAY_HAVE_PASSED_LOSS),
+    end_sql=_select_end_of_gaps(_MAY_HAVE_PASSED_LOSS),
 )
+_STALLED_AFTER_GAP: Final = """
+select distinct group_name from "{0}"._stalls
+where at_least and (:group is null or group_name = :group) order by group_name
+"""
 _MISSING_COMMITS_BEFORE_STALLS: Final = replace(
     MISSING_COMMITS,
     tables=(),
     queries=("stalled_partitions",),
-    sql="""
-    select distinct group_name from "{0}"._stalls
-    where at_least and (:group is null or group_name = :group) order by group_name
-    """,
+    sql=_STALLED_AFTER_GAP,
+    end_sql=_select_end_of_gaps(f"group_name in ({_STALLED_AFTER_GAP})"),
 )
+_GROUPS_WITHOUT_EPOCHS: Final = f"""
+select group_name from "{{0}}".lifecycle_records where :group is null or group_name = :group
+group by group_name having count(distinct epoch) < max(epoch) and {_MAY_HAVE_READ_TOPIC}
+order by group_name
+"""
 _MISSING_EPOCHS: Final = Limit(
     tables=("lifecycle_records",),
     queries=(),
-    sql=f"""
-    select group_name from "{{0}}".lifecycle_records where :group is null or group_name = :group
-    group by group_name having count(distinct epoch) < max(epoch) and {_MAY_HAVE_READ_TOPIC}
-    order by group_name
-    """,
+    sql=_GROUPS_WITHOUT_EPOCHS,
     text="earlier registrations or tombstones of group{s} {names} are no longer on disk, usually "
     "because compaction has removed them.",
+    end_sql=f"""
+    select {_LAST_END} from (
+        select null as began, written_at as ended from "{{0}}".lifecycle_records as l
+        where group_name in ({_GROUPS_WITHOUT_EPOCHS}) and epoch > 1 and not exists (
+            select 1 from "{{0}}".lifecycle_records
+            where (group_name, epoch) = (l.group_name, l.epoch - 1)
+        )
+    )
+    """,
+    end_text="The missing records are from before {time}.",
 )
 #: The revisions of a transactional ID begin with 1.
 REWRITTEN_JOURNAL: Final = Limit(

@@ -18,7 +18,7 @@ from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import notes
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
-from inspect_db.sql.table_limits import REMOVED_RECORDS
+from inspect_db.sql.table_limits import MISSING_COMMITS_IN_CHART, REMOVED_RECORDS
 from inspect_db.values import SqlName, SqlNumber, to_sql_number
 
 HISTORY_TABLES: Final = (*topic_history.TABLES, "orphan_contents")
@@ -47,8 +47,8 @@ def show_topic(page: Page) -> Any:
         raise page.unknown_name_error("topic", name, page.urls.topic)
     partition = page.parse_query_number("partition")
     span = parse_time_span(page.query)
-    removed = None
-    if set(HISTORY_TABLES).issubset(page.viewable_tables):
+    removed = missing_commits = None
+    if may_view_history := set(HISTORY_TABLES).issubset(page.viewable_tables):
         removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
         document |= run_cached(topic_history.read_history, page.connection, name)
         document["contents"] = inventory.orphan_contents(page.connection, name)
@@ -58,6 +58,9 @@ def show_topic(page: Page) -> Any:
         document["progress"] = read_if_available(
             lambda: topic_progress.read_progress(page.connection, name, partition, span, use_times)
         )
+    if may_view_history and document.get("progress") and not page.json:
+        scope = Scope(topic=name, since=span.since, until=span.until)
+        missing_commits = run_cached(MISSING_COMMITS_IN_CHART.describe, page.connection, scope)
     return page.respond(
         "topic.html",
         document,
@@ -66,6 +69,7 @@ def show_topic(page: Page) -> Any:
         stuck=None if page.json else select_marked(list_viewable_stalls(page).get("stuck")),
         recent_spans=topic_chart.list_recent_spans(document.get("progress")),
         removed=removed,
+        missing_commits=missing_commits,
         older_settings=notes.OLDER_SETTINGS,
         default_replication_factor=DEFAULT_REPLICATION_FACTOR,
     )

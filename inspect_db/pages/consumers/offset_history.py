@@ -114,7 +114,8 @@ def build_offset_timeline(
     """Return the data for the chart of a group's offsets.
 
     ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
-    them. ``lives`` has the epochs of the group.
+    them. A point ``follows_gap`` if the commit before it is no longer on disk. ``lives`` has the
+    epochs of the group.
     """
     histories = fetch_all(
         connection,
@@ -140,6 +141,7 @@ def build_offset_timeline(
     series, has_more = _choose_series(connection, points, losses)
     for point in points:
         point["offsets"] = _read_offsets(connection, point, series)
+        point["follows_gap"] = _follows_gap(connection, group, point)
     return {
         "series": [{"topic": topic, "partition": partition} for topic, partition in series],
         "more_series": has_more,
@@ -176,6 +178,14 @@ def _sample_history(
     return [
         point for revision in revisions for point in fetch_all(connection, sql, (*key, revision))
     ], False
+
+
+def _follows_gap(connection: SqlConnection, group: SqlName, point: JsonObject) -> bool:
+    if (previous := int(point["revision"]) - 1) < 1:
+        return False
+    key = (group, to_sql_name(point["topic"]), to_sql_number(point["epoch"]))
+    sql = f"{_IN_HISTORY} and revision = ? limit 1"
+    return not connection.execute(sql, (*key, to_sql_number(previous))).fetchall()
 
 
 def _find_notable_snapshots(

@@ -84,7 +84,7 @@ def test_the_page_of_a_healthy_group_is_quiet(shop):
     assert 'class="notice"' not in page
     assert "possibly missed" not in text
     assert not {"Records this group missed", "Largest commits"} & {*list_headings(page)}
-    assert "Earlier commits are no longer on disk" in text
+    assert "are no longer on disk, usually because compaction" in text
     assert "State registered" in text
     assert re.search(r"Last activity 13 Sep 2020, \d\d:\d\d:\d\d", text)
     assert "behind · Next record" in text

@@ -7,6 +7,7 @@ Steps do not depend on the machine or its load. Each statement runs in the SQLit
 import sqlite3
 from contextlib import ExitStack, closing, contextmanager
 from functools import cache
+from itertools import product
 
 import apsw
 import pytest
@@ -16,6 +17,8 @@ from support.growing_stores import SHAPES, Store
 from inspect_db.pages.storage import topic_history
 from inspect_db.schema import schema_objects
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.limit_notes import _UNCOMMITTED
+from inspect_db.sql.table_limits import LIMITS, MISSING_COMMITS_IN_CHART
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +119,16 @@ def list_statements():
         named_queries()["topic_history"].fragment + topic_history._CAUSES,
         {"topic": "orders", "group": "billing"},
     )
+    statements["the note of offsets_at"] = (
+        named_queries()["offsets_at"].fragment + _UNCOMMITTED,
+        {"group": None, "moment": "2026-09-08T08:00:30Z"},
+    )
+    scope = dict.fromkeys(("group", "transaction", "key", "kind", "since", "until"))
+    for number, limit in enumerate((*LIMITS, MISSING_COMMITS_IN_CHART)):
+        for field, topic in product(("sql", "end_sql"), (None, "orders")):
+            if "group" in limit.text and (sql := getattr(limit, field)):
+                name = f"{field} of limit {number} for {topic}: {limit.text}"
+                statements[name] = sql.format("main", prefix=""), scope | {"topic": topic}
     for name, query in named_queries().items():
         given = {it.name: ARGUMENTS[it.name] for it in query.parameters}
         required = {it.name: given[it.name] for it in query.parameters if it.required}

@@ -26,8 +26,11 @@ def compacted():
         "create table snapshots (group_name, topic, epoch, revision, committed_at, state);"
         "create view snapshot_runs as select *, revision as first_revision, "
         "revision as last_revision, committed_at as first_committed_at from snapshots;"
-        "create table lifecycle_records (group_name, epoch, written_at, file_id, position, topic);"
-        "create table group_lives (group_name, topic, state, commits, began, ended);"
+        "create view _histories as select distinct group_name, topic, epoch from snapshots;"
+        "create table lifecycle_records (group_name, epoch, written_at, file_id, position, topic, "
+        "type as ('group_registration'));"
+        "create table group_lives (group_name, epoch, topic, state, commits, began, ended);"
+        "create table findings (finding_id, code, detail);"
         "create table files (topic, marker_bytes);"
         "create table initial_offsets (file_id, position, topic, revision)"
     )

@@ -58,8 +58,11 @@ _UNRECORDED: Final = {
     "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
 }
 #: The partitions without a commit at the time of the query ``offsets_at``. A row has the group, the
-#: topic, the number of partitions and those with a commit. A group that did not exist has only its
-#: name.
+#: topic, the number of partitions and those with a commit. A group without an epoch at that time
+#: has no topic, and its last column says whether the files prove that it was not registered.
+#:
+#: Epochs are consecutive, and compaction keeps the newest lifecycle record. So they prove it if no
+#: epoch follows the group's last record by then, or if the record of the next epoch is a later one.
 #:
 #: This continues the common table expressions of that query. ``lives`` has each group's epoch at
 #: that time. ``begun`` has, in ``at_most``, the last revision of the *run* of consecutive offset
@@ -96,8 +99,20 @@ where not exists (
       )
 )
 union all
-select distinct group_name, null, null, null from group_lives
-where (:group is null or group_name = :group) and group_name not in (select group_name from lives)
+select group_name, null, null, last_epoch <= epoch_then or exists (
+    select 1 from lifecycle_records
+    where (group_name, epoch) = (absent.group_name, absent.epoch_then + 1) and written_at > :moment
+)
+from (
+    select group_name, max(epoch) as last_epoch, (
+        select coalesce(max(epoch), 0) from lifecycle_records
+        where group_name = l.group_name and written_at <= :moment and state <> 'deleted'
+    ) as epoch_then
+    from group_lives as l
+    where (:group is null or group_name = :group)
+      and group_name not in (select group_name from lives)
+    group by group_name
+) as absent
 order by 1, 2
 """
 
@@ -210,10 +225,12 @@ def _notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[st
     sql = named_queries()["offsets_at"].fragment + _UNCOMMITTED
     cursor = connection.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
     by_group: dict[str, list[str]] = {}
-    absent_groups = []
+    absent_groups: list[str] = []
+    unknown_groups: list[str] = []
     for group, topic, count, committed in cursor:
         if topic is None:
-            absent_groups.append(from_name(group))
+            is_proven = committed
+            (absent_groups if is_proven else unknown_groups).append(from_name(group))
         else:
             by_group.setdefault(from_name(group), []).append(
                 _describe_uncommitted(from_name(topic), count, committed)
@@ -229,6 +246,12 @@ def _notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[st
         messages.append(
             f"the result leaves out {notes.format_groups(absent_groups)}, which had no "
             "current registration or commit at that time. See the query group_lives."
+        )
+    if unknown_groups:
+        messages.append(
+            f"the result leaves out {notes.format_groups(unknown_groups)}, which may have had "
+            "offsets at that time. The registrations and commits that would show this are no "
+            "longer on disk."
         )
     return tuple(messages)
 

@@ -241,3 +241,21 @@ def test_the_chart_of_a_group_dashes_a_gap_but_not_an_outage(gap_and_outage):
         " gap": [("M", "2"), ("L", "50")],
     }
     assert "commits no longer on disk" in page
+
+
+@pytest.mark.parametrize(
+    ("group", "minute", "is_proven"),
+    [
+        ("printer", 11, False),  # it stood at 7
+        ("printer", 12, False),  # its tombstone is gone
+        ("promo", 16, False),
+        ("promo", 21, True),
+        ("billing", 5, True),
+        ("back", 25, True),
+    ],
+)
+def test_offsets_at_denies_a_registration_only_on_proof(database, group, minute, is_proven):
+    notes = database.query("offsets_at", group=group, moment=at(minute)).notes
+    denied = names_in(notes, "had no current registration")
+    unknown = names_in(notes, "may have had offsets at that time")
+    assert (denied, unknown) == (([group], []) if is_proven else ([], [group]))

@@ -11,8 +11,9 @@
 --   commit equals its old offset, although the topic may have been truncated or created again. The
 --   group may then have skipped that many offsets at the start of the new log. The files cannot
 --   prove this, because reading exactly that far looks the same. A deleted group
---   that was never registered again has no row; `topic_history` shows where it stood. Groups with
---   two offset histories are not included. The `disputed_offsets` query shows these groups. If the
+--   that was never registered again has no row, but a note names it, and `offset_history` shows
+--   where it stood. Groups with two offset histories are not included. The `disputed_offsets`
+--   query shows these groups. If the
 --   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any
 --   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. Only
 --   commits count, and not the `initial_offsets` that some older upstream releases wrote into a

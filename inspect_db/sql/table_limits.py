@@ -572,6 +572,25 @@ _SKIPPED_RECORDS: Final = Limit(
     "files cannot prove this. See the column possibly_skipped of offset_losses.",
     omits_rows=False,
 )
+#: A loss needs a later registration. Compaction keeps a group's last commit in each topic, so a
+#: deleted group without commits on disk had no offsets to lose. The note recommends a query that
+#: needs no topic, because compaction removes the registration that names it.
+_DELETED_GROUPS: Final = Limit(
+    tables=("offset_losses",),
+    queries=("offset_losses",),
+    sql="""
+    select group_name from "{0}".consumer_groups as g
+    where state = 'deleted' and (:group is null or group_name = :group) and exists (
+        select 1 from "{0}".snapshot_runs
+        where group_name = g.group_name and (:topic is null or topic = :topic)
+    )
+    order by group_name
+    """,
+    text="the deletion of group{s} {names} has no row in offset_losses, because a deleted group "
+    "gets its rows only when it is registered again. To see the last offsets of such a group, run "
+    "the query offset_history with its name as the parameter group, and read the last revision.",
+    omits_rows=False,
+)
 _LOST_PARTITIONS: Final = Limit(
     tables=("committed_offsets", "consumer_lag", "group_partitions"),
     columns=("unread",),
@@ -592,6 +611,7 @@ LIMITS: Final = (
     _ORPHANS,
     _UNKNOWN_CAUSES,
     _SKIPPED_RECORDS,
+    _DELETED_GROUPS,
     _UNASSIGNED_PARTITIONS,
     _LOST_PARTITIONS,
     MISSING_COMMITS,

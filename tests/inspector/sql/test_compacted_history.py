@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from support.browse_help import Site
 from support.growing_stores import Store
-from support.sent_evidence import write_reports
+from support.sent_evidence import run_inspector, write_reports
 from support.topic_epochs import SECOND, World
 
 import inspect_db
@@ -259,3 +259,30 @@ def test_offsets_at_denies_a_registration_only_on_proof(database, group, minute,
     denied = names_in(notes, "had no current registration")
     unknown = names_in(notes, "may have had offsets at that time")
     assert (denied, unknown) == (([group], []) if is_proven else ([], [group]))
+
+
+@pytest.mark.parametrize(
+    ("condition", "groups"),
+    [
+        ("true", ["promo", "trial"]),
+        ("topic = 'offers'", ["promo"]),
+        ("group_name = 'trial'", ["trial"]),
+        ("group_name = 'printer'", []),  # it came back
+        ("group_name = 'unused'", []),  # it had no offsets
+    ],
+)
+def test_offset_losses_names_the_deleted_groups_of_its_scope(database, condition, groups):
+    notes = database.sql(f"select * from offset_losses where {condition}").notes
+    assert names_in(notes, "the deletion of") == groups
+
+
+@pytest.mark.parametrize(("group", "offset"), [("trial", 4), ("promo", 5)])
+def test_the_note_leads_to_the_last_offsets(store, database, capsys, group, offset):
+    """Compaction has removed the registration of promo, and left its tombstone."""
+    (note,) = (it for it in database.query("offset_losses", group=group).notes if "deletion" in it)
+    query, parameter = re.search(r"query (\w+) with .* the parameter (\w+)", note).groups()
+    code, out, _ = run_inspector(
+        capsys, "query", store, query, "-p", f"{parameter}={group}", "--csv"
+    )
+    header, *_, last = (line.split(",") for line in out.splitlines())
+    assert (code, last[header.index("committed_offset")]) == (0, str(offset))

@@ -346,7 +346,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         is_incomplete = query.options.is_download and results.truncated
         response.truncated_at = len(results.rows) if is_incomplete else None
         for find_notes in queries.list_note_finders(
-            query.sql, pending, query.options.seconds, query.may_read_files
+            query.sql, results.rows, pending, query.options.seconds, query.may_read_files
         ):
             with suppress(Forbidden):  # omit the notes from tables that the user may not view
                 pending.notes += await self.execute_fn(find_notes)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from functools import partial
@@ -35,7 +35,7 @@ from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
 from inspect_db.sql.result_cache import run_cached
-from inspect_db.sql.scope import Scope, read_statement_scope
+from inspect_db.sql.scope import ComparedName, Scope, list_compared_names, read_statement_scope
 from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import SqlValue
 
@@ -136,7 +136,7 @@ def prepare_named_query(
 
 
 def list_note_finders(
-    sql: str, response: ResponseNotes, seconds: float, may_read_files: bool
+    sql: str, rows: Sequence[Any], response: ResponseNotes, seconds: float, may_read_files: bool
 ) -> list[Callable[[SqlConnection], tuple[str, ...]]]:
     """Return the functions that compute notes from other tables than the result has read.
 
@@ -144,7 +144,11 @@ def list_note_finders(
     """
     if not response.is_named_query:
         scope = read_statement_scope(sql, response.values)
-        return [partial(_find_sql_notes, check, sql, scope) for check in notes.STATEMENT_CHECKS]
+        finders: list[Callable[[SqlConnection], tuple[str, ...]]]
+        finders = [partial(_find_sql_notes, check, sql, scope) for check in notes.STATEMENT_CHECKS]
+        if checks.shows_nothing(rows) and (names := list_compared_names(sql, response.values)):
+            finders.insert(0, partial(_find_name_notes, sql, names))
+        return finders
     if response.executed is None:
         return []
     query, parameters = response.executed
@@ -245,6 +249,14 @@ def _find_sql_notes(
     if not _is_ours(connection):
         return ()
     return _run_check(lambda: run_cached(check, connection, sql, scope))
+
+
+def _find_name_notes(
+    sql: str, names: Sequence[ComparedName], connection: SqlConnection
+) -> tuple[str, ...]:
+    if not _is_ours(connection):
+        return ()
+    return _run_check(lambda: checks.notes_on_unknown_names(connection, sql, names))
 
 
 def _is_ours(connection: SqlConnection) -> bool:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final, NamedTuple
 
 import apsw
@@ -29,7 +30,8 @@ from inspect_db.sql.catalogue import (
     named_queries,
 )
 from inspect_db.sql.lexer import sources_of, words_of
-from inspect_db.sql.user_tables import is_foreign, read_columns
+from inspect_db.sql.scope import ComparedName
+from inspect_db.sql.user_tables import find_our_table, is_foreign, read_columns
 from inspect_db.values import SqlName, SqlValue
 
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
@@ -50,7 +52,8 @@ _NAME_PARAMETERS: Final[dict[str, _NameKind]] = {
     "group": _NameKind(
         "group",
         "select group_name from group_lives union select group_name from _histories "
-        "union select group_name from historical_offsets",
+        "union select group_name from historical_offsets "
+        "union select group_name from staged_offsets",
     ),
     "topic": _NameKind(
         "topic",
@@ -69,6 +72,10 @@ _NAME_PARAMETERS["who"] = _NameKind(
     "group or transactional id",
     " union ".join(_NAME_PARAMETERS[key].valid_values_sql for key in ("group", "transaction")),
 )
+_PARAMETER_OF_COLUMN: Final = {FILTERED_COLUMNS.get(key, key): key for key in _NAME_PARAMETERS}
+#: A statement can list any number of names. Each costs a lookup, and each unknown one a note.
+_MAX_CHECKED_NAMES: Final = 100
+_MAX_NAME_NOTES: Final = 5
 #: Parameters that take one of a few words. Any other word would silently select nothing.
 CHOICES: Final = {
     ("timeline", "kind"): ("commit", "registration", "deletion", "transaction", "abort"),
@@ -116,9 +123,12 @@ def validate_query(
     # A deprecated query returns no rows, as it did when it was released.
     if not query.databases and query.name in named_queries():
         names = {key: values[key] for key in arguments if key in _NAME_PARAMETERS}
-        if "topic" in names and _is_in_journal(connection, query, names["topic"]):
+        reads_journal = query.name in {"timeline", "journal_records"}
+        if "topic" in names and reads_journal and _is_in_journal(connection, names["topic"]):
             del names["topic"]
-        _check_names(connection, names)
+        for parameter, name in names.items():
+            if not _is_known(connection, parameter, name):
+                raise QueryError(_describe_unknown_name(connection, parameter, name))
     return query, values, notes
 
 
@@ -132,24 +142,21 @@ def _lookup_statements(connection: SqlConnection, query: NamedQuery, parameter: 
     return name_lookup.build_lookups(["from", table, *column] if column else words_of(query.sql))
 
 
-def _is_in_journal(connection: SqlConnection, query: NamedQuery, topic: SqlValue) -> bool:
-    """Does the query search the journal for a topic that may have no other trace?"""
-    if query.name not in {"timeline", "journal_records"}:
-        return False
+def _is_in_journal(connection: SqlConnection, topic: SqlValue) -> bool:
+    """Does the transaction journal name this topic? It may have no other trace."""
     sql = "select 1 from journal_frames where instr(',' || topics || ',', ',' || ? || ',') limit 1"
     return coverage_of(connection) is None and bool(connection.execute(sql, (topic,)).fetchall())
 
 
 def _valid_values_sql(connection: SqlConnection, parameter: str) -> str:
     """SQL that returns all valid values of a parameter."""
-    names = _NAME_PARAMETERS[parameter].valid_values_sql
+    selects = _NAME_PARAMETERS[parameter].valid_values_sql.split(" union ")
     if coverage := coverage_of(connection):
         # Keep only the parts of the union whose table, their last word, is available.
-        selects = names.split(" union ")
-        names = " union ".join(
-            select for select in selects if select.split()[-1] in coverage.tables
-        )
-    return f"with known(name) as ({names}) select name from known"
+        selects = [select for select in selects if select.split()[-1] in coverage.tables]
+    # With a plain union, older versions of SQLite use no index to look for one name.
+    names = " union all ".join(selects) or "select null where false"
+    return f"with known(name) as ({names}) select distinct name from known"
 
 
 def why_unanswerable(
@@ -204,34 +211,60 @@ def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | N
     return next(iter(refusals), None)
 
 
+def shows_nothing(rows: Iterable[Iterable[object]]) -> bool:
+    """Is a result empty, or one row with only 0 and null, as ``count()`` and ``sum()`` give?
+
+    This reads a second row only if the first one has no other value.
+    """
+    return all(
+        number == 0 and all(value in (0, None) for value in row) for number, row in enumerate(rows)
+    )
+
+
 def notes_on_unknown_names(
-    connection: SqlConnection, filters: Mapping[str, object]
+    connection: SqlConnection, sql: str, names: Sequence[ComparedName]
 ) -> tuple[str, ...]:
-    """What a named query refuses is only a note for a table, which has always given no rows."""
-    names = {}
-    for parameter in ("group", "topic", "transaction"):
-        text = filters.get(parameter) or filters.get(FILTERED_COLUMNS.get(parameter, ""))
-        if isinstance(text, str) and coverage_of(connection) is None:
-            lookup = f"{_valid_values_sql(connection, parameter)} where name = ?"
-            names[parameter], _ = name_lookup.resolve_pasted_name(connection, [lookup], "", text)
-    try:
-        _check_names(connection, names)
-    except QueryError as error:
-        return (str(error),)
-    return ()
+    """The notes on those ``names`` of a statement that the database does not have.
+
+    A named query refuses such a name. A statement is valid SQL, so it only gets a note. Call this
+    only if its result :func:`shows_nothing`, so that other statements need no lookups.
+    """
+    unknown = _find_unknown_names(connection, words_of(sql), names[:_MAX_CHECKED_NAMES])
+    return tuple(
+        _describe_unknown_name(connection, parameter, name)
+        for parameter, name in islice(unknown, _MAX_NAME_NOTES)
+    )
 
 
-def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> None:
-    """Raise :class:`QueryError` if a name does not exist in the database."""
-    for parameter, value in names.items():
-        noun = _NAME_PARAMETERS[parameter].noun
-        valid_values_sql = _valid_values_sql(connection, parameter)
-        cursor = connection.execute(f"{valid_values_sql} where name = ?", (value,))
-        if cursor.fetchone() is None:
-            known = connection.execute(f"{valid_values_sql} limit 1000")
-            texts = [str(name) for (name,) in known if isinstance(name, str)]
-            hint = suggest_name(str(value), texts)
-            raise QueryError(f"the database has no {noun} {str(value)!r}{hint}")
+def _find_unknown_names(
+    connection: SqlConnection, words: Sequence[str], names: Sequence[ComparedName]
+) -> Iterator[tuple[str, SqlName]]:
+    """Yield each unknown name once, after the parameter that takes such names."""
+    # An empty text is a blank field of a form, or the topic of a tombstone.
+    places = {(column, name): place for place, column, name in names if name}
+    for (column, name), place in places.items():
+        parameter = _PARAMETER_OF_COLUMN[column]
+        table = find_our_table(connection, words, place)
+        if table is None or _is_known(connection, parameter, name):
+            continue
+        if parameter == "topic" and _is_in_journal(connection, name):
+            continue
+        # Some tables have further names, such as those in rejected records. Views add none.
+        is_stored = table in schema_objects() and schema_objects()[table].type == "table"
+        lookup = f"select 1 from {table} where {column} = ?"
+        if not (is_stored and name_lookup.contains_value(connection, [lookup], name)):
+            yield parameter, name
+
+
+def _is_known(connection: SqlConnection, parameter: str, name: SqlValue) -> bool:
+    sql = f"{_valid_values_sql(connection, parameter)} where name = ?"
+    return bool(connection.execute(sql, (name,)).fetchall())
+
+
+def _describe_unknown_name(connection: SqlConnection, parameter: str, name: SqlValue) -> str:
+    known = connection.execute(f"{_valid_values_sql(connection, parameter)} limit 1000")
+    hint = suggest_name(str(name), [text for (text,) in known if isinstance(text, str)])
+    return f"the database has no {_NAME_PARAMETERS[parameter].noun} {str(name)!r}{hint}"
 
 
 def add_column_suggestions(message: str, sql: str, connection: SqlConnection | None = None) -> str:

@@ -94,7 +94,8 @@ def build_lookups(words: Sequence[str]) -> list[str]:
     return lookups
 
 
-def _contains(connection: SqlConnection, lookups: Iterable[str], value: SqlName) -> bool:
+def contains_value(connection: SqlConnection, lookups: Iterable[str], value: SqlName) -> bool:
+    """Does one of the ``lookups`` find ``value``?"""
     for sql in lookups:
         try:
             if value and connection.execute(f"{sql} limit 1", (value,)).fetchall():
@@ -123,14 +124,14 @@ def resolve_pasted_name(
         number_text, notes = resolve_number(connection, lookups, label, text)
         return number_text or str(text), notes
     # A program has passed a list or the like. That is a mistake, unless its printed form is stored.
-    if isinstance(text, CollectionText) and not _contains(
+    if isinstance(text, CollectionText) and not contains_value(
         connection, lookups, to_stored_name(str(text))
     ):
         raise QueryError(f"{label} needs one value, not a collection")
 
     def contains(value: SqlName, whole: bool) -> bool:
         usable = (sql for sql in lookups if not (whole and _PAYLOAD_CONTAINS in sql))
-        return _contains(connection, usable, value)
+        return contains_value(connection, usable, value)
 
     return choose_reading(contains if lookups else None, label, str(text), escaped=escaped)
 
@@ -145,7 +146,7 @@ def resolve_number(
     """
     forms = dict.fromkeys((str(number), number.original_text))
     exact_lookups = [sql for sql in lookups if _PAYLOAD_CONTAINS not in sql]
-    matches = [form for form in forms if _contains(connection, exact_lookups, form)]
+    matches = [form for form in forms if contains_value(connection, exact_lookups, form)]
     if not matches or matches[0] == number.original_text:
         return next(iter(matches), None), []
     note = f"{label} was searched as {matches[0]}, not as {number.original_text}."
@@ -216,8 +217,8 @@ def notes_on_literals(
         value = to_stored_name(unescape_text(text))
         if (
             value != text
-            and not _contains(connection, lookups, text)
-            and _contains(connection, lookups, value)
+            and not contains_value(connection, lookups, text)
+            and contains_value(connection, lookups, value)
         ):
             blob = f"x'{name_bytes(value).hex()}'"
             yield (
@@ -239,7 +240,7 @@ def notes_on_comparisons(
             column_lookups
             and operator in _EQUALITY_OPERATORS
             and operand.isdigit()
-            and _contains(connection, column_lookups, operand)
+            and contains_value(connection, column_lookups, operand)
         ):
             yield f"{word} is text, so the number {operand} does not match. Write '{operand}'."
         if column_lookups and operator in _PATTERN_OPERATORS and word in {"key", "payload"}:
@@ -250,7 +251,7 @@ def notes_on_comparisons(
             )
             samples = (f"select {word} from {table} limit {_SAMPLE_ROWS}" for table in tables)
             blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)
-            if _contains(connection, blobs, "blob"):
+            if contains_value(connection, blobs, "blob"):
                 yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
         if (word, operator) == ("payload", "(") and ")" in words[index:]:
             end = words.index(")", index)

@@ -6,6 +6,8 @@ row must meet. Any other statement gets the notes on the whole table.
 
 The statement behind a topic's list of records selects what its page does. It reads the table only
 in the common table expression :data:`LISTED`, so the rule applies to that part.
+
+:func:`list_compared_names` finds the names that any statement asks for, however complex it is.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 from inspect_db.schema import schema_objects
 from inspect_db.sql.lexer import literals_of, sources_of, tokens_of, words_of
@@ -39,6 +41,9 @@ _CHOOSING_SUBQUERIES: Final = {
     "newest": {"segments", "_record_runs", "records"},
 }
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+#: Next to one of these words, a column or a text is only a part of what is compared.
+_OPERATORS: Final = frozenset(("||", "->", "->>", "+", "-", "collate"))
+_EQUALS: Final = frozenset(("=", "==", "is"))
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 
 
@@ -63,6 +68,14 @@ class Scope:
 EVERYTHING: Final = Scope()
 
 
+class ComparedName(NamedTuple):
+    """A ``name`` that a statement compares with ``column``, which is its word number ``place``."""
+
+    place: int
+    column: str
+    name: SqlName
+
+
 def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
     """Return what the parameters of a named query select."""
     return Scope(
@@ -84,6 +97,36 @@ def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
     fields: dict[str, SqlValue] = {}
     part = _find_reading_part(words)
     columns = _find_columns_of_only_table(words[part])
+    texts = _read_texts(words, tokens, columns, values)
+    for condition in _split_where(words[part]) if columns else ():
+        for column, text in _read_equality(words[part][condition], texts[part][condition]):
+            if column in columns:
+                fields |= dict.fromkeys(_FIELDS.get(column, ()), text)
+    # The other parameters are left out, because those of a table page differ for each page, and its
+    # notes are cached by their scope.
+    compared = (from_name(item.name) for item in _find_comparisons(words, texts))
+    return Scope(**fields, quoted=frozenset((*literals_of(sql), *compared)))
+
+
+def list_compared_names(sql: str, values: Mapping[str, object]) -> list[ComparedName]:
+    """List the names in conditions such as ``topic = 'orders'`` or ``group_name in (:a, :b)``.
+
+    A name that the statement excludes with ``not`` is left out.
+    """
+    if _FIELDS.keys().isdisjoint(words := words_of(sql)):
+        return []
+    tokens = [token[0] for token in tokens_of(sql)]
+    texts = _read_texts(words, tokens, _find_columns_of_only_table(words), values)
+    return [item for item in _find_comparisons(words, texts) if not _is_negated(words, item.place)]
+
+
+def _read_texts(
+    words: Sequence[str],
+    tokens: Sequence[str],
+    columns: frozenset[str],
+    values: Mapping[str, object],
+) -> list[SqlName | None]:
+    """Return the text of each token. ``columns`` are those of the only table, or else empty."""
     texts = [_read_text(token, values) for token in tokens]
     if columns:
         # SQLite takes "orders" for a text if nothing has that name. An alias would occur twice.
@@ -91,12 +134,7 @@ def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
         for index, token in enumerate(tokens):
             if token[0] == '"' and words[index] not in names:
                 texts[index] = to_sql_name(token[1:-1])
-    for condition in _split_where(words[part]) if columns else ():
-        for column, text in _read_equality(words[part][condition], texts[part][condition]):
-            if column in columns:
-                fields |= dict.fromkeys(_FIELDS.get(column, ()), text)
-    quoted = frozenset((*literals_of(sql), *_list_compared_names(words, texts)))
-    return Scope(**fields, quoted=quoted)
+    return texts
 
 
 def _read_text(token: str, values: Mapping[str, object]) -> SqlName | None:
@@ -170,16 +208,60 @@ def _read_equality(
             yield sides[column_index], side_texts[-1]
 
 
-def _list_compared_names(words: Sequence[str], texts: Sequence[SqlName | None]) -> Iterator[str]:
-    """Yield the parameters in ``topic = :a`` or ``topic in (:a, :b)``.
+def _find_comparisons(
+    words: Sequence[str], texts: Sequence[SqlName | None]
+) -> Iterator[ComparedName]:
+    """Yield each whole text that must equal a column with names."""
+    # Empty words are the neighbours at both ends.
+    words, texts = [*words, "", "", ""], [*texts, None, None, None]
+    for place, column in enumerate(words):
+        if column not in _FIELDS or texts[place] is not None:
+            continue
+        start = _skip_qualifiers(words, place)
+        if words[start - 1] in _OPERATORS or words[place + 1] in _OPERATORS:
+            continue
+        operands = []
+        if words[place + 1] in _EQUALS:
+            operands = [place + 2]
+        elif words[place + 1 : place + 3] == ["in", "("]:
+            operands = list(_find_list_items(words, place + 2))
+        elif words[start - 1] in _EQUALS:
+            operands = [start - 2]
+        for index in operands:
+            is_whole = _OPERATORS.isdisjoint((words[index - 1], words[index + 1]))
+            if is_whole and (name := texts[index]) is not None:
+                yield ComparedName(place, column, name)
 
-    The other parameters are left out, because those of a table page differ for each page, and its
-    notes are cached by their scope.
-    """
-    follows_column = False
-    for word, text in zip(words, texts, strict=True):
-        if text is None:
-            is_operator = word in {"=", "==", "in", "(", ","}
-            follows_column = word in _FIELDS or (follows_column and is_operator)
-        elif follows_column:
-            yield from_name(text)
+
+def _skip_qualifiers(words: Sequence[str], place: int) -> int:
+    """Return where a column begins, if it is written like ``main.records.topic``."""
+    while place >= 2 and words[place - 1] == ".":
+        place -= 2
+    return place
+
+
+def _find_list_items(words: Sequence[str], opening: int) -> Iterator[int]:
+    """Yield the place of the first word of each item in the brackets that open at ``opening``."""
+    depth = 0
+    for index in range(opening, len(words) - 2):
+        depth += _DEPTH.get(words[index], 0)
+        if not depth or words[index] == "select":
+            return
+        if depth == 1 and words[index] in {"(", ","}:
+            yield index + 1
+
+
+def _is_negated(words: Sequence[str], place: int) -> bool:
+    """Does ``not`` stand before the comparison of this column, or before a bracket around it?"""
+    start = _skip_qualifiers(words, place)
+    if start >= 2 and words[start - 1] in _EQUALS:
+        start -= 2
+    if words[start - 1] == "not":
+        return True
+    depth = 0
+    for index in range(start - 1, 0, -1):
+        depth += (words[index] == ")") - (words[index] == "(")
+        if depth < 0 and words[index - 1] == "not":
+            return True
+        depth = max(depth, 0)
+    return False

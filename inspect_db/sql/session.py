@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, compress, islice
+from itertools import chain, compress
 from typing import Any
 
 import apsw
@@ -46,7 +46,7 @@ from inspect_db.sql.lexer import (
 )
 from inspect_db.sql.qualified_names import redirect_to_view
 from inspect_db.sql.quoted_names import notes_on_quoted_names
-from inspect_db.sql.scope import read_statement_scope
+from inspect_db.sql.scope import list_compared_names, read_statement_scope
 from inspect_db.sql.user_tables import find_user_columns
 from inspect_db.values import SqlName, SqlValue, from_name
 
@@ -229,8 +229,13 @@ def _run_statement(
         user_columns=find_user_columns(connection, sql),
     )
     columns, rows = execute(connection, adapted.sql, values)
+    name_notes: tuple[str, ...] = ()
+    if names := list_compared_names(sql, values):
+        shows_nothing, rows = _peek_at_rows(rows)
+        name_notes = checks.notes_on_unknown_names(connection, sql, names) if shows_nothing else ()
     messages = (
         *notes_on_quoted_names(connection, sql),
+        *name_notes,
         *adapted.notes,
         *notes.notes_on_escapes(sql, values),
         *notes.notes_on_statement(connection, sql, read_statement_scope(sql, values)),
@@ -243,6 +248,18 @@ def _run_statement(
     )
 
 
+def _peek_at_rows(rows: _Rows) -> tuple[bool, _Rows]:
+    """Return whether a result is empty or zero, and all of its rows, including those just read."""
+    first_rows = []
+
+    def remember_rows() -> _Rows:
+        for row in rows:
+            first_rows.append(row)
+            yield row
+
+    return checks.shows_nothing(remember_rows()), chain(first_rows, rows)
+
+
 def _read_table(
     connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]
 ) -> QueryResult:
@@ -251,12 +268,7 @@ def _read_table(
     more = notes.notes_on_payload_column(
         connection, table.name, read_statement_scope(sql, arguments)
     )
-    first = list(islice(result.rows, 1))
-    if not first:
-        more += checks.notes_on_unknown_names(connection, arguments)
-    result = replace(
-        result, rows=chain(first, result.rows), notes=tuple(dict.fromkeys((*result.notes, *more)))
-    )
+    result = replace(result, notes=tuple(dict.fromkeys((*result.notes, *more))))
     if table.deprecated_columns:
         return result
     # Deprecated columns are removed afterwards. Listing the others in the statement could fail,

@@ -96,6 +96,32 @@ def find_user_columns(connection: apsw.Connection, sql: str) -> dict[int, UserCo
     return found
 
 
+def find_our_table(connection: SqlConnection, words: Sequence[str], index: int) -> str | None:
+    """Return the table or view of the main database to which the column ``words[index]`` belongs.
+
+    The result is ``None`` for a column of a user or of an attached database, and for a column that
+    the statement itself defines.
+    """
+    column = words[index]
+    if _defines_column(words, column):
+        return None
+    for schema, table in _list_likely_sources(words, index):
+        if schema == "main" and table in schema_objects():
+            if column in schema_objects()[table].columns:
+                return table
+        elif column in read_columns(connection, schema, table):
+            return table if schema == "main" and table in hidden_tables() else None
+    return None
+
+
+def _defines_column(words: Sequence[str], column: str) -> bool:
+    """Does a statement give this name to an expression, or to a column of a ``with`` clause?"""
+    text = " ".join("''" if word[:1] == "'" else word for word in words)
+    alias = rf"(?:(?<! {column}) as|\)|'') {column}(?!\S)"
+    column_list = rf"[(,] {column} (?:, \S+ )*\) as (?:\(|not |materialized )"
+    return bool(re.search(f"{alias}|{column_list}", text))
+
+
 def _describe_table(
     connection: apsw.Connection, schema: str, table: str
 ) -> dict[str, UserColumn | None]:

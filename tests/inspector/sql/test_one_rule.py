@@ -195,7 +195,10 @@ def test_a_statement_speaks_of_its_topic_or_names_it_first(database, sql, names)
 def test_the_notes_on_other_topics_are_one_short_line(database):
     sql = "select 1 from committed_records where topic in ('whole', '{}') and key = 'nobody'"
     unaffected, affected = (database.sql(sql.format(it)).notes for it in ("x", "orders"))
-    assert unaffected == ('other topics lack earlier records: "a", "b", "c", "d", "e" and 4 more.',)
+    assert unaffected == (
+        "the database has no topic 'x'",
+        'other topics lack earlier records: "a", "b", "c", "d", "e" and 4 more.',
+    )
     assert affected[0].startswith('earlier records of topics "orders"')
 
 

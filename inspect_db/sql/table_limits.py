@@ -22,7 +22,7 @@ from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from cursus.replay.partial import ONE_TOPIC, REPORTS
 from inspect_db.schema import SqlConnection
-from inspect_db.schema.coverage import coverage_of, missing_evidence_message
+from inspect_db.schema.coverage import coverage_of, has_backup_history, missing_evidence_message
 from inspect_db.sql.catalogue import require_group_filter
 from inspect_db.sql.scope import EVERYTHING, Scope
 from inspect_db.values import SqlValue, from_name, to_sql_name
@@ -58,7 +58,8 @@ class HistoryNote(IncompleteNote):
 
 def advise_on_history(connection: SqlConnection, schema: str = "main") -> str:
     """Say how to get the compacted history of groups, or nothing if backups cannot supply it."""
-    if coverage_of(connection, schema):  # backups are compared with a whole log directory
+    # Backups are compared with a whole log directory.
+    if coverage_of(connection, schema) or has_backup_history(connection, schema):
         return ""
     return (
         "If you have older backups, build the database again with `--history BACKUPS` to add the "
@@ -115,11 +116,15 @@ class Limit:
     #: or null. The time replaces ``{time}`` in ``end_text``, and the note is a ``HistoryNote``.
     end_sql: str = ""
     end_text: str = ""
+    #: Only a database that was built with ``--history`` has the limit, or what its SQL reads.
+    needs_backups: bool = False
 
     def describe(
         self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
     ) -> str | None:
         """Return the note, or ``None`` if the database does not have this limit in ``scope``."""
+        if self.needs_backups and not has_backup_history(connection, schema):
+            return None
         rows = _select(connection, self.sql, scope, schema)
         remarks = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
         if not remarks:
@@ -360,6 +365,43 @@ _MISSING_EPOCHS: Final = Limit(
     )
     """,
     end_text="The missing records are from before {time}.",
+)
+#: Consecutive revisions cannot show that the end of an epoch is missing.
+_MISSING_ENDS_OF_EPOCHS: Final = Limit(
+    tables=(*MISSING_COMMITS.tables, *_MISSING_COMMITS_OF_EPOCHS.tables),
+    queries=(*MISSING_COMMITS.queries, *_MISSING_COMMITS_OF_EPOCHS.queries),
+    sql=f"""
+    select distinct group_name from "{{0}}"._cut_epochs
+    where (:group is null or group_name = :group) and (:topic is null or topic = :topic)
+      and {_IS_IN_SPAN} and coalesce(:kind = 'commit', true)
+    order by group_name
+    """,
+    text="the last commits before a deletion of group{s} {names} may be missing, because the "
+    "backups have a gap at that time. See the table history_gaps.",
+    needs_backups=True,
+)
+#: A run has no time of its end, so only its beginning can put it outside a span.
+_UNCONFIRMED_RECORDS: Final = Limit(
+    tables=(*_MISSING_ENDS_OF_EPOCHS.tables, "lifecycle_records"),
+    queries=(*_MISSING_ENDS_OF_EPOCHS.queries, "never_received"),
+    sql="""
+    select group_name from (
+        select group_name, topic, first_committed_at as at from "{0}".snapshot_runs
+        where unconfirmed
+        union all
+        select group_name, topic, written_at from "{0}".lifecycle_records
+        where state = 'unconfirmed'
+    )
+    where (:group is null or group_name = :group) and (:topic is null or topic = :topic)
+      and coalesce(:until >= at, true) and coalesce(:kind not in ('transaction', 'abort'), true)
+    group by group_name
+    order by group_name
+    """,
+    text="backups have records of group{s} {names} that no newer copy confirms, so a restore may "
+    "have abandoned them. Lists of records mark them as unconfirmed, and summaries of epochs and "
+    "losses ignore them. See the table history_backups.",
+    omits_rows=False,
+    needs_backups=True,
 )
 #: The revisions of a transactional ID begin with 1.
 REWRITTEN_JOURNAL: Final = Limit(
@@ -619,6 +661,8 @@ LIMITS: Final = (
     _MISSING_COMMITS_AT_LOSSES,
     _MISSING_COMMITS_BEFORE_STALLS,
     _MISSING_EPOCHS,
+    _MISSING_ENDS_OF_EPOCHS,
+    _UNCONFIRMED_RECORDS,
     REWRITTEN_JOURNAL,
     REMOVED_RECORDS,
     _REMOVED_APPLICATION_RECORDS,

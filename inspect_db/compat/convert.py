@@ -88,7 +88,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.pragma("legacy_alter_table", True)
     copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     copy.execute("begin")
-    # Version 0.3.0 filled every table from an incremental archive. These tables stay readable.
+    # Before schema 13, a build filled every table from an incremental archive. They stay readable.
     filled_tables = {*_read_definitions(copy, "table")} if version >= 6 else set()
     _drop_views(copy, _read_definitions(copy, "view").keys() & {*tables, *views})
     for step_version, step in _STEPS.items():

@@ -114,8 +114,8 @@ def _build(
 def _restrict_to_coverage(temp_path: str) -> None:
     """Remove the tables and values that partial evidence cannot provide.
 
-    Partial evidence is one topic directory or a set of reports. Its *coverage* lists the tables
-    that it can fill.
+    Partial evidence is one topic directory, an incremental archive or a set of reports. Its
+    *coverage* lists the tables that it can fill.
     """
     with closing(open_for_writing(temp_path)) as connection:
         coverage = coverage_of(connection)
@@ -149,8 +149,7 @@ def _check_outside_source(source: sources.Source, target: str) -> None:
 
 
 def _check_history(source: sources.Source, backups: Sequence[Backup], target: str) -> None:
-    archived = source.location.archived
-    if source.kind != "directory" or (archived and archived.omitted):
+    if source.kind != "directory":
         raise BuildError(
             f"--history needs a whole log directory to compare the backups with, and {source.name} "
             "is only a part of one"

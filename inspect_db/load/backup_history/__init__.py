@@ -23,7 +23,7 @@ from cursus.replay.survey.survey import Survey
 from inspect_db.load.backup_history import tables
 from inspect_db.load.backup_history.backups import Backup
 from inspect_db.load.backup_history.matching import KnownLog
-from inspect_db.load.backup_history.reading import BackupReader
+from inspect_db.load.backup_history.reading import BackupReader, is_intact
 from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.consumers import AddedRecords
 from inspect_db.load.writer import Writer
@@ -46,14 +46,15 @@ def load_history(
         if not backups:
             tables.load_records(writer, [])
             return None
+        internal = (it for it in survey.segments if it.ref.internal and not it.ref.deleted)
+        own_scans = [scans.get_report(files).scan for files in internal]
         own_segments = [
-            reader.add_own_segment(directory, writer.ids[files.ref.path], scans.get_report(files))
-            for files in survey.segments
-            if files.ref.internal and not files.ref.deleted
+            reader.add_own_segment(directory, writer.ids[it.segment.path], it) for it in own_scans
         ]
         with stage("reading backups"):
             copies = [copy for backup in backups if (copy := reader.read(backup))]
-    log = KnownLog(own_segments)
+    damaged = {it.segment.partition for it in own_scans if not is_intact(it)}
+    log = KnownLog(own_segments, damaged)
     matches = log.match(copies)
     tables.load_backups(writer, matches)
     tables.load_gaps(writer, log)

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -79,20 +79,25 @@ class _Comparison:
 
     new: list[Piece] = field(default_factory=list)
     confirmed_end: int = 0
+    shares_record: bool = False
     differs: bool = False
 
 
 class KnownLog:
-    """The known records of each partition, as ``pieces`` that have no offset in common."""
+    """The known records of each partition, as ``pieces`` that have no offset in common.
 
-    def __init__(self, own_segments: Iterable[SegmentRecords]) -> None:
+    If a partition is ``damaged`` in the log directory, the absence of a record proves nothing.
+    """
+
+    def __init__(self, own_segments: Iterable[SegmentRecords], damaged: Collection[int]) -> None:
+        self._damaged = damaged
+        # Many backups have the same compacted segment, whose records are compared only once.
+        self._compared: dict[tuple[int, ...], bool] = {}
         self.pieces: dict[int, list[Piece]] = defaultdict(list)
-        self.bases: dict[int, list[int]] = defaultdict(list)
         self._ends: dict[int, int] = defaultdict(int)
         for segment in own_segments:
             partition, offsets = segment.ref.partition, segment.offsets
             self.pieces[partition].append(Piece(segment, offsets))
-            self.bases[partition].append(segment.ref.base)
             end = int(offsets[-1]) + 1 if len(offsets) else segment.ref.base
             self._ends[partition] = max(end, self._ends[partition])
 
@@ -115,39 +120,47 @@ class KnownLog:
         comparisons: dict[int, _Comparison] = defaultdict(_Comparison)
         for segment, sha256 in copy.segments:
             self._compare(segment, sha256, comparisons[segment.ref.partition])
-        if not any(it.confirmed_end for it in comparisons.values()):
+        if not any(it.shares_record for it in comparisons.values()):
             raise Unusable("unrelated", _UNRELATED)
         pieces = []
         for partition, comparison in comparisons.items():
             parts = list(_split_at(comparison.new, comparison.confirmed_end))
             unconfirmed = [piece for piece in parts if not piece.is_confirmed]
-            if comparison.differs or not _are_superseded(unconfirmed, self.pieces[partition]):
+            is_intact = partition not in self._damaged
+            if comparison.differs or _are_disproved(unconfirmed, self.pieces[partition], is_intact):
                 raise Unusable("diverged", _DIVERGED)
             pieces += parts
         return pieces
 
     def _compare(self, segment: SegmentRecords, sha256: bytes, result: _Comparison) -> None:
-        offsets = segment.offsets
-        result.differs |= int(offsets[-1]) >= self._ends[segment.ref.partition]
+        partition, offsets = segment.ref.partition, segment.offsets
+        if partition not in self._damaged and int(offsets[-1]) >= self._ends[partition]:
+            result.differs = True
         is_new = np.ones(len(offsets), np.bool_)
-        for known in self.pieces[segment.ref.partition]:
+        for known in self.pieces[partition]:
             is_shared = mark_shared(offsets, known.offsets)
             if not len(shared := offsets[is_shared]):
                 continue
             is_new &= ~is_shared
-            # The first record alone tells a related backup from an unrelated one.
-            for sample in (shared[:1], shared):
-                if not _have_same_records(segment, known.segment, sample):
+            # The first record tells a related backup from an unrelated one, and the last one
+            # usually spares a diverged backup the whole comparison.
+            for sample in (shared[:1], shared[-1:], shared):
+                if not self._have_same_records(segment, known, sample):
                     result.differs = True
                     break
+                result.shares_record = True
                 if known.is_confirmed:
                     result.confirmed_end = max(result.confirmed_end, int(sample[-1]) + 1)
         if is_new.any():
             result.new.append(Piece(segment, offsets[is_new], sha256=sha256))
 
-
-def _have_same_records(one: SegmentRecords, other: SegmentRecords, offsets: Offsets) -> bool:
-    return one.source == other.source or _describe(one, offsets) == _describe(other, offsets)
+    def _have_same_records(self, segment: SegmentRecords, known: Piece, offsets: Offsets) -> bool:
+        if segment.source == known.segment.source:
+            return True
+        key = segment.source, id(known), int(offsets[0]), len(offsets)
+        if key not in self._compared:
+            self._compared[key] = _describe(segment, offsets) == _describe(known.segment, offsets)
+        return self._compared[key]
 
 
 def _describe(segment: SegmentRecords, offsets: Offsets) -> dict[int, object]:
@@ -172,14 +185,14 @@ def _split_at(pieces: Iterable[Piece], confirmed_end: int) -> Iterator[Piece]:
             yield piece._replace(offsets=piece.offsets[count:], is_confirmed=False)
 
 
-def _are_superseded(unconfirmed: Sequence[Piece], known: Sequence[Piece]) -> bool:
-    """Can compaction have removed these records from the known log?
+def _are_disproved(unconfirmed: Sequence[Piece], known: Sequence[Piece], is_intact: bool) -> bool:
+    """Is it impossible that compaction has removed these records from the known log?
 
     It removes a record only if a later one has the same key. That one has a higher epoch or
     revision, and within an epoch no lower offset. This disproves most abandoned commits.
     """
     if not unconfirmed:
-        return True
+        return False
     last_items = {_read_key(item): item for it in unconfirmed for item in it.list_items()}
     start = merge_offsets(it.offsets[:1] for it in unconfirmed)[0]
     later = (it.segment.select(it.offsets[it.offsets > start]) for it in known)
@@ -187,11 +200,11 @@ def _are_superseded(unconfirmed: Sequence[Piece], known: Sequence[Piece]) -> boo
         earlier = last_items.get(key := _read_key(item))
         if earlier is not None and earlier.address.offset < item.address.offset:
             if not _can_follow(earlier, item):
-                return False
+                return True
             del last_items[key]
             if not last_items:
-                return True
-    return False
+                return False
+    return is_intact
 
 
 def _read_key(item: Item) -> object:

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, suppress
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from typing import Final, Literal, NamedTuple
 
@@ -29,8 +31,8 @@ from cursus.evidence.checksums import read_listed_digests
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.hashing import hash_files
 from cursus.evidence.fs.location import Location
-from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef
-from cursus.replay.scan import SegmentReport, scan_segment
+from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.scan import scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import survey
 from inspect_db import sources
@@ -76,11 +78,11 @@ class Copy:
     problem: Unusable | None = None
 
 
-class _OpenSource(NamedTuple):
+class _Source(NamedTuple):
     """A decoded file, which is valid up to the position ``end``."""
 
-    source: int
-    file: ByteSource
+    file_id: int
+    open: Callable[[], AbstractContextManager[ByteSource]]
     end: int
 
 
@@ -108,18 +110,16 @@ class BackupReader(ExitStack):
         self._new_ids = count(lowest - 1, -1)
         self._records: dict[int, SegmentRecords] = {}
         self._needed: set[int] = set()
-        # The files stay open, so that an unpacked archive can be removed as soon as it is read.
-        self._open_sources: dict[str, list[_OpenSource]] = {}
+        self._sources: dict[str, list[_Source]] = defaultdict(list)
         self.push(lambda error, *_: None if error else self._delete_unneeded_batches())
 
     def add_own_segment(
-        self, directory: LogDirectory, file_id: int, report: SegmentReport
+        self, directory: LogDirectory, file_id: int, scan: SegmentScan
     ) -> SegmentRecords:
         """Return the records of a segment of the log directory, and let it serve as a source."""
-        ref = report.scan.segment
-        # Compaction may have replaced the file since its scan, and the backups are then decoded.
-        with suppress(OSError):
-            self._offer_source(directory, ref, file_id, report.scan.end_position)
+        ref = scan.segment
+        source = _Source(file_id, partial(directory.open, ref.path), scan.end_position)
+        self._sources[ref.path].append(source)
         return self._load_records(ref, file_id)
 
     def read(self, backup: Backup) -> Copy | None:
@@ -221,29 +221,28 @@ class BackupReader(ExitStack):
         scan = report.scan
         if scan.end == "unreadable":
             raise OSError(scan.findings[0].message)
-        # The snapshot of a volume can end within a record.
-        if not (scan.end == "clean" or (ref.active and scan.end in {"torn", "in_progress"})):
+        if not is_intact(scan):
             raise Unusable("damaged", f"{ref.path} is damaged at byte {scan.end_position:,}")
         if report.changed:
             raise Unusable("damaged", f"records in {ref.path} do not match their checksums")
-        if not known_source:
-            self._offer_source(evidence, ref, source, scan.end_position)
-        return _StoredSegment(ref, sha256, source, scan.record_count)
-
-    def _offer_source(self, evidence: LogDirectory, ref: SegmentRef, source: int, end: int) -> None:
-        # A compacted segment does not grow, and a broker has too many to keep them all open.
-        if end and not ref.gaps_allowed:
+        # Only an uncompacted segment has grown, so that older backups have its beginning. It stays
+        # open, because an unpacked archive is removed as soon as it is read.
+        if not known_source and scan.record_count and not ref.gaps_allowed:
             file = self.enter_context(evidence.open(ref.path))
-            self._open_sources.setdefault(ref.path, []).append(_OpenSource(source, file, end))
+            self._sources[ref.path].append(
+                _Source(source, partial(nullcontext, file), scan.end_position)
+            )
+        return _StoredSegment(ref, sha256, source, scan.record_count)
 
     def _find_source(self, evidence: LogDirectory, ref: SegmentRef) -> int | None:
         """Find a decoded file that begins with all bytes of this one."""
         starts = range(0, ref.size, _CHUNK_BYTES)
         chunks = [(min(_CHUNK_BYTES, ref.size - start), start) for start in starts]
-        with evidence.open(ref.path) as file:
-            for source, longer, end in self._open_sources.get(ref.path, ()):
-                if ref.size <= end and all(file.pread(*it) == longer.pread(*it) for it in chunks):
-                    return source
+        for source in (it for it in self._sources[ref.path] if ref.size <= it.end):
+            # Compaction may have replaced a segment of the log directory since its scan.
+            with suppress(OSError), evidence.open(ref.path) as file, source.open() as longer:
+                if all(file.pread(*chunk) == longer.pread(*chunk) for chunk in chunks):
+                    return source.file_id
         return None
 
     def _load_records(self, ref: SegmentRef, source: int) -> SegmentRecords:
@@ -260,6 +259,11 @@ class BackupReader(ExitStack):
         rows = self._connection.execute("select distinct file_id from _batches where file_id < 0")
         unneeded = [row for row in rows.fetchall() if row[0] not in self._needed]
         self._connection.executemany("delete from _batches where file_id = ?", unneeded)
+
+
+def is_intact(scan: SegmentScan) -> bool:
+    """Are all records valid? A running broker, or a snapshot of it, can have an unfinished one."""
+    return scan.end == "clean" or (scan.segment.active and scan.end in {"torn", "in_progress"})
 
 
 def _digest(*values: object) -> bytes:

@@ -93,7 +93,7 @@ class _Gap:
 
 def load_gaps(writer: Writer, log: KnownLog) -> None:
     """Write the spans of time in which some partition lacks records."""
-    gaps = [gap for it in log.pieces.items() for gap in _find_gaps(it[1], log.bases[it[0]])]
+    gaps = [gap for pieces in log.pieces.values() for gap in _find_gaps(pieces)]
     merged: list[_Gap] = []
     for gap in sorted(gaps, key=lambda it: it.since or 0):
         last = merged[-1] if merged else None
@@ -117,7 +117,7 @@ def load_gaps(writer: Writer, log: KnownLog) -> None:
     )
 
 
-def _find_gaps(pieces: Sequence[Piece], bases: Sequence[int]) -> Iterator[_Gap]:
+def _find_gaps(pieces: Sequence[Piece]) -> Iterator[_Gap]:
     """Find the offsets of one partition that no confirmed record has.
 
     The records that compaction leaves would split a segment into thousands of gaps, so each
@@ -129,7 +129,8 @@ def _find_gaps(pieces: Sequence[Piece], bases: Sequence[int]) -> Iterator[_Gap]:
     # The first offset that could follow the record before each one.
     expected = np.concatenate([np.zeros(1, np.uint64), offsets + np.uint64(1)])[:-1]
     after_holes = np.flatnonzero(offsets > expected)
-    segments = np.searchsorted(np.array(sorted(bases), np.uint64), expected[after_holes], "right")
+    bases = np.array(sorted(piece.segment.ref.base for piece in pieces), np.uint64)
+    segments = np.searchsorted(bases, expected[after_holes], side="right")
     for _, group in groupby(zip(segments.tolist(), after_holes, strict=True), lambda it: it[0]):
         indexes = [index for _, index in group]
         first, last = indexes[0], indexes[-1]

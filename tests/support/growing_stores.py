@@ -6,7 +6,9 @@ Each function in ``SHAPES`` takes a size. All stores have the topic ``orders``, 
 
 import shutil
 from collections import Counter, defaultdict
+from copy import deepcopy
 from itertools import groupby
+from pathlib import Path
 
 from msgspec import structs
 
@@ -16,7 +18,7 @@ from cursus.formats.consumer_offsets import records as consumer
 from cursus.formats.consumer_offsets.keys import partition_of
 from cursus.formats.metadata import aggregate_files, checkpoints, journal, manifest
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.segment import control_record, record_checksums
+from cursus.formats.segment import compaction_marker, control_record, record_checksums
 from inspect_db import load
 
 #: 2026-09-08T08:00:00Z.
@@ -31,6 +33,7 @@ class Store:
         self.topics, self.logs, self.files = {}, {}, defaultdict(bytes)
         self.epochs, self.revisions = Counter(), Counter()
         self.segment_records, self.lost_segments, self.orphans = 1 << 60, (), {}
+        self.backups, self.compacted, self.last_offsets = [], {}, defaultdict(dict)
         self.add_topic(layout.INTERNAL_TOPIC, 4, policy=manifest.INTERNAL_POLICY)
 
     @property
@@ -53,7 +56,9 @@ class Store:
         self.second += 1
         record = consumer.ConsumerRecord(kind, group, epoch, topic, timestamp=self.now, **fields)
         stored = Record(key=record.key().encode(), payload=consumer.encode(record))
-        self.append(layout.INTERNAL_TOPIC, partition_of(record.key(), 4), stored)
+        log = layout.INTERNAL_TOPIC, partition_of(record.key(), 4)
+        self.last_offsets[log][record.key()] = len(self.logs[log])
+        self.append(*log, stored)
 
     def register(self, group, topic, partitions):
         self.epochs[group] += 1
@@ -102,10 +107,21 @@ class Store:
         if state == "committed":
             self.commit("billing", "orders", [offset])
 
+    def back_up(self):
+        """Keep a copy, from which the database gets its history."""
+        self.backups.append(deepcopy(self, {id(self.backups): []}))
+
+    def compact_commits(self):
+        """Leave only the last of the present records for each key of `__consumer_offsets`."""
+        self.compacted = {key: dict(it) for key, it in self.last_offsets.items()}
+
     def build(self, folder):
         """Write the log directory into a folder, and return the path of its database."""
+        history = tuple(str(folder / f"backup-{it}") for it in range(len(self.backups)))
+        for path, backup in zip(history, self.backups, strict=True):
+            backup.write(Path(path))
         self.write(folder / "log")
-        options = load.BuildOptions(self.now, payload_bytes=16)
+        options = load.BuildOptions(self.now, payload_bytes=16, history=history)
         return load.build(str(folder / "log"), str(folder / "a.db"), options).path
 
     def write(self, log_dir):
@@ -113,6 +129,9 @@ class Store:
             folder = log_dir / topic
             folder.mkdir(parents=True, exist_ok=True)
             (folder / layout.hwm_file_name(partition)).write_bytes(checkpoints.encode_hwm(len(log)))
+            if kept := sorted(self.compacted.get((topic, partition), {}).values()):
+                _write_compacted_log(folder, partition, log, kept)
+                continue
             for number, base in enumerate(range(0, len(log) or 1, self.segment_records)):
                 if topic == layout.INTERNAL_TOPIC or number not in self.lost_segments:
                     _write_segment(folder, partition, base, log[base : base + self.segment_records])
@@ -134,6 +153,14 @@ def _write_segment(folder, partition, base, records):
     (folder / layout.segment_log(partition, base)).write_bytes(b"".join(frames))
     (folder / layout.segment_checksums(partition, base)).write_bytes(slots)
     (folder / layout.segment_index(partition, base)).touch()
+
+
+def _write_compacted_log(folder, partition, log, kept):
+    name, data = layout.segment_log(partition, 0), b"".join(log[it][1] for it in kept)
+    (folder / name).write_bytes(data)
+    (folder / layout.segment_index(partition, 0)).touch()
+    (folder / layout.compaction_marker(name, len(data))).write_bytes(compaction_marker.encode())
+    _write_segment(folder, partition, kept[-1] + 1, log[kept[-1] + 1 :])
 
 
 def _add_reader(store, group, topic, partitions, commits=3):
@@ -166,6 +193,22 @@ def epochs(store, size):
             store.commit("billing", "orders", [3, 3], epoch=store.epochs["billing"] - 1)
         if number % 4:
             store.delete("billing", "orders")
+    _add_reader(store, "billing", "orders", 2)
+
+
+def history(store, size):
+    """Backups have most compacted commits and epochs. Each misses some, and ends unconfirmed."""
+    store.add_topic("orders", 2, 20)
+    _add_reader(store, "steady", "orders", 2, commits=0)
+    for number in range(size):
+        store.commit("steady", "orders", [number, number])
+        for group in ("billing", f"group-{number}"):
+            _add_reader(store, group, "orders", 2, commits=2)
+            store.delete(group, "orders")
+        if number % (size // 3) == size // 3 - 4:
+            store.back_up()
+        if number % (size // 3) == size // 3 - 1:
+            store.compact_commits()
     _add_reader(store, "billing", "orders", 2)
 
 
@@ -265,6 +308,6 @@ SHAPES = {
     for shape in (
         *(commits, faulty_commits, epochs, recreations, groups, partitions, topics, segments),
         *(orphan, transactions_of_one_id, transactional_ids, partitions_of_transactions),
-        aggregates,
+        *(aggregates, history),
     )
 }

@@ -15,13 +15,15 @@ with restarts as materialized (
     group by o.group_name, o.topic, o.epoch_before, o.epoch_after
     having max(o.offset_after = o.offset_before)
 ),
--- Replacing a log ends all groups of its topic. So a log lasted at least as long as each group, and
--- the present log has existed since its marker or its oldest segment was written. The time '9' is
--- after all others. As in topic_history, the time of a file can be 2 seconds off.
+-- A log lasted at least as long as each of its groups, and the present log has existed since its
+-- marker or its oldest segment was written. The time '9' is after all others. As in topic_history,
+-- the time of a file can be 2 seconds off.
 lifetimes (topic, since, until) as (
-    select topic, began, iif(state = 'current', '9', coalesce(ended, last_commit))
-    from group_lives
-    where began is not null and topic in (select topic from restarts)
+    select topic, since, until
+    from (
+        @include(load, topic_readers.sql)
+    )
+    where topic in (select topic from restarts)
     union all
     select t.topic, strftime('%Y-%m-%dT%H:%M:%f', min(f.modified_at), '+2 seconds'), '9'
     from files as f

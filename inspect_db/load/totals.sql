@@ -1,6 +1,10 @@
 -- Fill what follows from the other tables. This is a last step of a build, an update and a
 -- conversion.
 
+-- Schemas 10 to 12 are usually read in place, with the causes that their release stored. A converted
+-- copy keeps these, so that a database gives the same answers either way.
+create temp table kept_causes as select 1 from build where schema_version between 10 and 12;
+
 -- Part 1 explains each row of offset_losses: a consumer group had committed offset_before in
 -- epoch_before, and then committed a lower offset or was registered again, in epoch_after. Each
 -- registration and each deletion (tombstone) of a group takes the next epoch: registered 1, deleted
@@ -19,27 +23,166 @@ update offset_losses as o set cause = case
         where l.group_name = o.group_name and l.epoch > o.epoch_before and l.epoch < o.epoch_after
     ) then 'group_deleted'
     else 'unexplained'
-end;
+end
+where not exists (select 1 from kept_causes);
 
--- Truncating or deleting a topic deletes all its groups. So a group that is older than the loss, and
--- still exists, rules out both.
+-- A *reset* is a truncation or deletion of a topic. It ends all groups of the topic, but no file
+-- records when. A *span* is a time in which the topic always had a group, and so kept its log. A reset
+-- can therefore explain only the losses at the end of a span:
+--
+--     billing   1-------x  3-------x      5------     only epoch 3 can have ended with a reset
+--     mailer         1-------------x
+--     span      1------------------x      2------
+--
+-- The query topic_history has the same signs of a reset. It also uses the times of files, which must
+-- not decide anything here, because these columns are part of the digest. The same holds for the
+-- times of records, which come from the optional checksum files.
+create temp table span_members (
+    topic, group_name, epoch, span, since, until, ended, is_over, is_new, follows_gap, begins_batch,
+    primary key (topic, group_name, epoch)
+) without rowid;
+
+insert into span_members
+select topic, group_name, epoch, span, since, until, ended, state = 'over',
+    -- After a compaction, the last commits of two groups can look like two spans.
+    began is not null or row_number() over (partition by topic, group_name order by epoch) > 1,
+    epoch > 1 and not exists (
+        select 1 from group_lives as l
+        where l.group_name = r.group_name and l.epoch between r.epoch - 2 and r.epoch - 1
+    ),
+    -- The broker ends the groups of a topic in one batch, in the order of their names.
+    ended is not null and not coalesce(
+        cast(lag(group_name) over by_end as blob) < cast(group_name as blob)
+        and (julianday(ended) - julianday(lag(ended) over by_end)) * 86400 < 2
+        and coalesce(last_commit, '') <= lag(ended) over by_end,
+        0
+    )
+from (
+    select *, sum(begins_span) over (partition by topic order by since) as span
+    from (
+        select *, since > coalesce(max(until) over (
+            partition by topic order by since groups between unbounded preceding and 1 preceding
+        ), '') as begins_span
+        from (
+            @include(load, topic_readers.sql)
+        )
+    )
+) as r
+window by_end as (partition by topic, span order by ended, group_name);
+
+-- If tombstones end a span, `last_batch` is the time of the first one of their batch. `reset` is the
+-- cause that the end of the span suggests, and `next_reset` is the first end, from this span on, that
+-- has a sign of a reset. A reset is `undated` if only the number of truncations suggests it.
+-- A span is `suspect` if its topic seems to have had a reset at some time.
+create temp table spans (
+    topic, span, until, last_batch, reset, undated, next_reset, suspect, primary key (topic, span)
+) without rowid;
+
+insert into spans
+with members as (
+    select *, iif(
+        max(ended) over whole = max(until) over whole,
+        max(iif(begins_batch, ended, null)) over whole,
+        null
+    ) as last_batch
+    from span_members
+    window whole as (partition by topic, span)
+),
+ends as (
+    select m.topic, span, max(until) as until, last_batch,
+        max(until) < '9' and max(is_over) as is_over,
+        max(is_new) or row_number() over (partition by m.topic order by span) = 1 as is_new,
+        max(max(follows_gap)) over (partition by m.topic) as has_gaps,
+        -- If the manifest is older than a truncation, only marker_epoch shows it.
+        max(t.lifecycle_epoch, coalesce(t.marker_epoch, 1)) - 1 as truncations,
+        count(*) filter (where ended >= last_batch) > 1
+            or max(ended >= last_batch and group_name = 'default-group') is 1 as at_once,
+        -- An intact log that ends before an old commit is a later log.
+        max((ended is null or ended >= last_batch) and exists (
+            select 1
+            from offset_losses as o
+            left join partitions as p on (p.topic, p.partition) = (o.topic, o.partition)
+            where (o.group_name, o.topic, o.epoch_before) = (m.group_name, m.topic, m.epoch)
+              and o.epoch_after <> o.epoch_before
+              and iif(
+                  p.topic is null,
+                  o.partition >= t.declared_partitions,
+                  p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
+              )
+        )) is 1 as misfit
+    from members as m
+    left join topics as t on t.topic = m.topic
+    group by m.topic, span
+),
+counted as (
+    select *,
+        total(is_new) over (partition by topic) as all_ends,
+        total(is_new) over later as later_ends,
+        total(is_new and not at_once) over later as later_unsure
+    from ends
+    where is_over
+    window later as (
+        partition by topic order by span desc rows between unbounded preceding and 1 preceding
+    )
+),
+signs as (
+    select *,
+        -- Today's log says nothing about an end that another end follows.
+        at_once or misfit and not later_ends as has_sign,
+        coalesce(all_ends <= truncations and not has_gaps, 0) as all_truncated
+    from counted
+)
+select topic, span, until, last_batch,
+    -- A topic counts its truncations since it was last created, so count back from the last end.
+    case
+        when all_truncated then 'topic_truncated'
+        when not has_sign or later_unsure or later_ends and has_gaps then null
+        when later_ends < truncations then 'topic_truncated'
+        when later_ends = truncations then 'topic_recreated'
+    end,
+    all_truncated and not has_sign,
+    min(iif(has_sign, until, null)) over (partition by topic order by span desc),
+    misfit or truncations is not 0
+from signs;
+
+-- The losses whose group came back after the end of its span, and so perhaps in another log. Without
+-- its tombstone, an epoch may have lasted until the next one began. Even if nothing is suspect, the
+-- topic may have been created again, and have outgrown the old offsets since. But a group that is back
+-- within a second was more likely deleted under a running consumer.
+create temp table returns (
+    group_name, topic, epoch_before, epoch_after, reset, undated, new_log, doubtful,
+    primary key (group_name, topic, epoch_before, epoch_after)
+) without rowid;
+
+insert into returns
+select group_name, topic, epoch_before, epoch_after, iif(is_last, reset, null), is_last and undated,
+    next_reset < came_back, suspect or (julianday(came_back) - julianday(last_batch)) * 86400 > 1
+from (
+    select o.group_name, o.topic, o.epoch_before, o.epoch_after, s.until, s.reset, s.undated,
+        s.next_reset, s.suspect, s.last_batch,
+        coalesce(new.began, min(o.committed_after), new.ended, '9999-12-31') as came_back,
+        iif(m.ended is null, coalesce((
+            select began from group_lives as l
+            where l.group_name = o.group_name and l.epoch > o.epoch_before
+            order by l.epoch limit 1
+        ), '9') > s.until, m.ended >= s.last_batch) as is_last
+    from offset_losses as o
+    cross join span_members as m
+        on (m.topic, m.group_name, m.epoch) = (+o.topic, +o.group_name, +o.epoch_before)
+    cross join spans as s on (s.topic, s.span) = (m.topic, m.span)
+    left join group_lives as new on (new.group_name, new.epoch) = (o.group_name, o.epoch_after)
+    where o.cause = 'group_deleted'
+    group by o.group_name, o.topic, o.epoch_before, o.epoch_after
+)
+where came_back > until;
+
 update offset_losses as o
--- A topic's lifecycle_epoch begins at 1, and rises with each truncation. At 1, an intact log that
--- ends before the old commit suggests that the topic was deleted and created again. If the manifest
--- is older than a truncation, only marker_epoch shows it.
-set cause = iif(t.lifecycle_epoch > 1 or t.marker_epoch > 1, 'topic_truncated', 'topic_recreated')
-from topics as t
-left join (
-    select topic, min(began) as began from group_lives where state = 'current' group by topic
-) as oldest using (topic)
-where t.topic = o.topic
-  and o.cause = 'group_deleted'
-  and coalesce(oldest.began > o.committed_before, 1)
-  and (t.lifecycle_epoch > 1 or t.marker_epoch > 1 or t.lifecycle_epoch = 1 and exists (
-      select 1 from partitions as p
-      where (p.topic, p.partition) = (o.topic, o.partition)
-        and p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
-  ));
+set cause = coalesce((
+    select reset from returns as r
+    where (r.group_name, r.topic, r.epoch_before, r.epoch_after)
+        = (+o.group_name, +o.topic, +o.epoch_before, +o.epoch_after)
+), cause)
+where not exists (select 1 from kept_causes);
 
 -- Compute how many records the group may process twice. In a new epoch, it may have read from
 -- offset 0, so the bound is its highest commit in any earlier epoch: the running maximum of
@@ -64,14 +207,18 @@ gaps as materialized (
 ),
 bounds as materialized (
     select group_name, topic, partition, epoch_before, offset_before, epoch_after,
-        max(offset_before) over (
-            partition by group_name, topic, partition order by epoch_before
-        ) as highest,
+        max(offset_before) over so_far as highest,
+        -- The highest commit can belong to a log that an earlier loss has left behind.
+        iif(max(offset_before) over so_far > offset_before, max(doubtful) over so_far, doubtful)
+            as doubtful,
         case
             when cause = 'moved_back'
             then 'The group gets the records between the two offsets again. The files do not show '
                 || 'whether it went further back before the later commit.'
-            when cause in ('topic_truncated', 'topic_recreated')
+            when undated
+            then 'The group began again, possibly in a new log. The files do not show when the topic '
+                || 'was truncated, or whether producers sent the earlier records again.'
+            when new_log
             then 'The group began again, probably in a new log. The files do not show whether '
                 || 'producers sent the earlier records again.'
             when damaged
@@ -83,6 +230,8 @@ bounds as materialized (
     from internal
     cross join offset_losses
     left join gaps using (group_name)
+    left join returns using (group_name, topic, epoch_before, epoch_after)
+    window so_far as (partition by group_name, topic, partition order by epoch_before)
 )
 update offset_losses as o
 set began_again = o.cause <> 'moved_back',
@@ -90,12 +239,19 @@ set began_again = o.cause <> 'moved_back',
     explanation = coalesce(
         b.obstacle,
         'The group began again without its offsets, so it can get every record before offset '
-        || ltrim(b.highest, '0') || iif(b.highest = 0, '0', '') || ' again.'
+        || ltrim(b.highest, '0') || iif(b.highest = 0, '0', '') || ' again'
+        || iif(b.doubtful, ', unless the topic was truncated or created again since that commit.', '.')
         || iif(b.highest > b.offset_before, ' It had committed that offset earlier.', '')
     )
 from bounds as b
 where (o.group_name, o.topic, o.partition, o.epoch_before, o.offset_before, o.epoch_after)
-    = (b.group_name, b.topic, b.partition, b.epoch_before, b.offset_before, b.epoch_after);
+    = (b.group_name, b.topic, b.partition, b.epoch_before, b.offset_before, b.epoch_after)
+  and not exists (select 1 from kept_causes);
+
+drop table kept_causes;
+drop table returns;
+drop table spans;
+drop table span_members;
 
 -- A group that came back only on other topics gets no record of this one, whatever it had committed.
 update offset_losses as o

@@ -1,0 +1,22 @@
+-- Select from when until when each epoch of a group is known to have read a topic that has a row in
+-- offset_losses.
+--
+-- Truncating or deleting a topic ends all groups that are registered for it or have committed to it.
+-- So the topic kept its log from `since` to `until`. A group on a pattern counts only from its first
+-- commit. The time '9' is after all others.
+select t.topic, l.group_name, l.epoch, l.state, l.began, l.ended, l.last_commit, t.since,
+    iif(l.state = 'current', '9', max(t.since, coalesce(l.ended, l.last_commit, ''))) as until
+from (
+    select topic, group_name, epoch, min(at) as since
+    from (
+        select topic, group_name, iif(type = 'group_tombstone', epoch - 1, epoch) as epoch,
+            written_at as at
+        from lifecycle_records
+        where state <> 'deleted'
+        union all
+        select topic, group_name, epoch, first_committed_at from snapshot_runs
+    )
+    where at is not null and topic in (select topic from offset_losses)
+    group by topic, group_name, epoch
+) as t
+cross join group_lives as l on (l.group_name, l.epoch) = (t.group_name, t.epoch)

@@ -83,8 +83,6 @@ def name_temporary_view(schema: str, table: str) -> str:
 
 def _list_steps(connection: SqlConnection, schema: str, version: int) -> Iterator[str]:
     """Yield the statements that supply what the schemas after ``version`` have added."""
-    if version == 10:
-        yield from _FROM_10
     listed = connection.execute(f'select lower(name) from "{schema}".sqlite_master').fetchall()
     present = {name for (name,) in listed}  # a user may have added or dropped one
     views = {}
@@ -99,6 +97,8 @@ def _list_steps(connection: SqlConnection, schema: str, version: int) -> Iterato
     if schema == "main" and version < 12:
         yield read_definition("_record_runs").replace("create", "create temp", 1)
         yield read_definition("_record_runs_by_second")
+    if version == 10:
+        yield from _FROM_10  # reads the views above
 
 
 def drop_temporary_views(connection: SqlConnection, schema: str) -> None:

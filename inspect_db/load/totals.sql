@@ -15,7 +15,7 @@ update offset_losses as o set cause = case
     when o.epoch_after = o.epoch_before then 'moved_back'
     when exists (
         select 1 from lifecycle_records as l
-        where l.group_name = o.group_name and l.type = 'group_tombstone'
+        where l.group_name = o.group_name and l.type = 'group_tombstone' and l.state <> 'unconfirmed'
           and l.epoch > o.epoch_before and l.epoch < o.epoch_after
     ) then 'group_deleted'
     when @minus(o.epoch_after, o.epoch_before) > 1 and not exists (
@@ -203,6 +203,7 @@ gaps as materialized (
         window lives as (partition by group_name order by epoch)
     )
     where epoch > 1 and @minus(epoch, previous) > 2 or compacted and previous_commits = 0
+       or (group_name, previous) in (select group_name, epoch from _cut_epochs)
     group by group_name
 ),
 bounds as materialized (
@@ -346,7 +347,8 @@ insert into _group_totals
 select g.group_name, cast(iif(r.lost, nullif(r.lag, 0), r.lag) as integer),
     cast(iif(r.lost, nullif(r.bytes, 0), r.bytes) as integer),
     nullif(max(coalesce(r.committed_at, ''), coalesce((
-        select max(written_at) from lifecycle_records where group_name = g.group_name
+        select max(written_at) from lifecycle_records
+        where group_name = g.group_name and state <> 'unconfirmed'
     ), '')), ''),
     coalesce(r.outside, 0),
     (

@@ -20,7 +20,7 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from cursus import layout
 from cursus.evidence.fs.hashing import hash_files
@@ -30,9 +30,6 @@ from cursus.layout import FileClass
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.losses import BACKUP_CHANGED
 from cursus.replay.losses import find_backup_change as find_backup_change
-
-if TYPE_CHECKING:
-    from cursus.evidence.directory import LogDirectory
 
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_LISTED_PATHS: Final = 1000
@@ -182,16 +179,13 @@ def _read_list_lines(evidence: Evidence) -> Iterator[bytes]:
         yield rest
 
 
-def read_listed_digests(directory: LogDirectory, topic: str) -> dict[str, bytes] | None:
+def read_listed_digests(evidence: Evidence, topic: str) -> dict[str, bytes]:
     """Return the digests that the list has for the files of a topic. No walk is needed.
 
-    The result is ``None`` if there is no list, or if a broker has run on the directory. Raises
-    ``ValueError`` if a line is damaged, and ``OSError``.
+    Raises ``ValueError`` if a line is damaged, and ``OSError``.
     """
-    if not is_unused_backup(directory.location.path):
-        return None
-    lines = filter(None, map(checksum_list.decode_line, _read_list_lines(directory)))
-    digests = ((_entry_path(directory, name), digest) for name, digest in lines)
+    lines = filter(None, map(checksum_list.decode_line, _read_list_lines(evidence)))
+    digests = ((_entry_path(evidence, name), digest) for name, digest in lines)
     return {path: digest for path, digest in digests if path.startswith(f"{topic}/")}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import importlib
 import importlib.util
+import logging
 import os
 import re
 import socket
@@ -19,6 +20,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from cursus.console.display import safe_text
 from cursus.formats import timestamps
 from cursus.replay.partial import REPORTS
 from cursus.system import UNIX
@@ -71,7 +73,6 @@ def open_or_build(
 
 
 def _build_temporary(source: sources.Source, history: Sequence[str], stack: ExitStack) -> str:
-    from inspect_db.cli.output import print_message
     from inspect_db.load import BuildError, BuildOptions, build
     from inspect_db.sources.extract import private_folder
 
@@ -82,7 +83,7 @@ def _build_temporary(source: sources.Source, history: Sequence[str], stack: Exit
     options = BuildOptions(timestamps.from_unix_ns(time.time_ns()), history=tuple(history))
     try:
         for note in build(source, path, options).notes:
-            print_message(note)
+            logging.getLogger("inspect_db.database").warning("%s", safe_text(note))
     except BuildError as error:
         raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
     return path

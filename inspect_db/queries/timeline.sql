@@ -23,10 +23,8 @@ select
     revision,
     initialisation,
     outcome,
-    file_id,
-    position,
-    backup,
-    unconfirmed
+    file_id, position,
+    backup, unconfirmed
 from events
 where at is not null
   and (:since is null or at >= :since)

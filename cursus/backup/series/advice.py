@@ -11,9 +11,10 @@ from typing import Any
 from cursus.backup.series import checks, decisions, report
 from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.folder import SeriesFolder
-from cursus.backup.series.names import Grade, Member, format_time, list_members
+from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
 from cursus.evidence.directory import LogDirectoryError
+from cursus.formats.recovery.series_names import Grade, Member, format_time
 
 
 def advise_on_space(folder: Path) -> Iterator[str]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from cursus.backup.series.names import Grade, Member, format_time
+from cursus.formats.recovery.series_names import Grade, Member, format_time
 from cursus.replay.offset_gaps import OffsetGap
 
 #: One rule can have gutted the backups of a year, and a comparison opens all of its own at once.

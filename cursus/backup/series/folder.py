@@ -25,7 +25,9 @@ import msgspec
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
-from cursus.backup.series.names import (
+from cursus.backup.series.retention import Limits
+from cursus.backup.series.status import RECORD_NAME, RunRecord
+from cursus.formats.recovery.series_names import (
     OLD_SERIES_PREFIX,
     Grade,
     Member,
@@ -33,9 +35,7 @@ from cursus.backup.series.names import (
     parse_name,
     parse_old_series_name,
 )
-from cursus.backup.series.names import STATE_NAME as STATE_NAME
-from cursus.backup.series.retention import Limits
-from cursus.backup.series.status import RECORD_NAME, RunRecord
+from cursus.formats.recovery.series_names import STATE_NAME as STATE_NAME
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
 from cursus.replay.offset_gaps import OffsetGap

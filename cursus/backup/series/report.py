@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cursus.backup.series.decisions import Check, Restorable
-from cursus.backup.series.names import Grade, Member
 from cursus.backup.series.request import Request
 from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
+from cursus.formats.recovery.series_names import Grade, Member
 from cursus.replay.offset_gaps import OffsetGap
 
 _MAX_REASONS: Final = 10

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from cursus.backup.series.names import Grade, list_members
+from cursus.backup.series.names import list_members
+from cursus.formats.recovery.series_names import Grade
 from cursus.storage.disk.durable import Durable
 
 RECORD_NAME: Final = "last-run.json"

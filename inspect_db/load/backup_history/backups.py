@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cursus.backup.series.names import STATE_NAME, parse_name, parse_old_series_name
+from cursus.evidence.fs.files import names_in
+from cursus.formats.recovery.series_names import STATE_NAME, parse_name, parse_old_series_name
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.load.options import BuildError
@@ -69,14 +70,14 @@ def _expand_path(user_path: str) -> list[Backup]:
     modified = int(os.stat(path).st_mtime)
     with sources.open_source(path) as source:
         source.require_whole_directory()
-        if os.path.isdir(path) and not os.listdir(path):
+        if os.path.isdir(path) and not names_in(path):
             raise Failure(f"{path} is empty. Name a series of backups, a backup or an archive")
     return [Backup(path, modified)]
 
 
 def _list_series(folder: str) -> Iterator[Backup]:
     """Yield the backups of a series, and those of the earlier series that it has set aside."""
-    for name in sorted(os.listdir(folder)):
+    for name in sorted(names_in(folder)):
         path = os.path.join(folder, name)
         if member := parse_name(name):
             yield Backup(path, member.time, folder)

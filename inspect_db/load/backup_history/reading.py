@@ -25,12 +25,12 @@ import apsw
 import msgspec
 
 from cursus import layout
-from cursus.backup.series.names import Grade, parse_name
 from cursus.console.progress import tick
-from cursus.evidence.checksums import read_listed_digests
+from cursus.evidence.checksums import is_unused_backup, read_listed_digests
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.hashing import hash_files
 from cursus.evidence.fs.location import Location
+from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.scan import scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles
@@ -164,8 +164,10 @@ class BackupReader(ExitStack):
             folder = os.path.join(location.path, layout.INTERNAL_TOPIC)
             topic_only = Location(folder, location.name, layout.INTERNAL_TOPIC)
             evidence = stack.enter_context(LogDirectory.at(topic_only))
+            # The snapshot of a volume has no checksum list, and a broker makes one outdated.
+            has_list = is_unused_backup(location.path)
             try:
-                listed = read_listed_digests(root, layout.INTERNAL_TOPIC)
+                listed = read_listed_digests(root, layout.INTERNAL_TOPIC) if has_list else None
             except ValueError:
                 return _digest(path), _StoredScan(damage=b"its checksum list is damaged")
             if not archive:
@@ -230,7 +232,7 @@ class BackupReader(ExitStack):
         if not known_source and scan.record_count and not ref.gaps_allowed:
             file = self.enter_context(evidence.open(ref.path))
             self._sources[ref.path].append(
-                _Source(source, partial(nullcontext, file), scan.end_position)
+                _Source(source, lambda: nullcontext(file), scan.end_position)
             )
         return _StoredSegment(ref, sha256, source, scan.record_count)
 

@@ -4,7 +4,7 @@ import pytest
 
 from cursus.backup.series import decisions
 from cursus.backup.series.decisions import Restorable
-from cursus.backup.series.names import Grade, Member
+from cursus.formats.recovery.series_names import Grade, Member
 
 
 @pytest.mark.parametrize(("keep", "is_deleted"), [(2, True), (3, False)])

@@ -11,13 +11,13 @@ import pytest
 
 import inspect_db
 from cursus import layout
-from cursus.backup.series.names import format_time
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.main import main as cursus_main
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import records as consumer
 from cursus.formats.record import Record
+from cursus.formats.recovery.series_names import format_time
 from cursus.replay.rows.snapshot_runs import compress_batch
 from inspect_db.cli.program import run
 from inspect_db.load import BuildError, BuildOptions

@@ -52,13 +52,14 @@ _HISTORY_SIZE: Final = """
 with histories as (
     select topic, epoch, min(first_revision) as low, max(last_revision) as high,
         total(last_revision - first_revision + 1) as commits
-    from snapshot_runs where group_name = :group group by topic, epoch
+    from snapshot_runs where group_name = :group and not unconfirmed group by topic, epoch
 )
 select total(iif(revision = high, commits, 0)),
     total(committed_offset * ((revision = high) - (revision = low)))
 from histories as h
 cross join offset_history as o
     on (o.group_name, o.topic, o.epoch) = (:group, h.topic, h.epoch) and revision in (low, high)
+where not o.unconfirmed
 """
 #: The steps among the latest 2,000 offsets that a group has committed for one topic in one epoch.
 _LATEST_STEPS: Final = """
@@ -67,7 +68,7 @@ select step from (
         committed_offset - lag(committed_offset, 1, 0) over history as step
     from (
         select partition, revision, committed_offset from offset_history
-        where (group_name, topic, epoch) = (?, ?, ?) and state <> 'deleted'
+        where (group_name, topic, epoch) = (?, ?, ?) and state not in ('deleted', 'unconfirmed')
         order by revision desc
         limit 2000
     )

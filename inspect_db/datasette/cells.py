@@ -2,7 +2,8 @@
 
 Values can be untrusted text. They are shown on one line with escapes for invisible characters. A
 name that is stored as bytes is shown as text. Text that looks like a URL does not become a link.
-Links lead only to pages of the same database.
+Links lead only to pages of the same database. The files of backups, which have negative IDs, and
+their records have no pages.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from markupsafe import Markup, escape
 from cursus.console.terminal import format_quantity
 from inspect_db.datasette.urls import PageUrls
 from inspect_db.result_cells import format_cell, mark_cut_payload
+from inspect_db.values import name_bytes
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
 MAX_NAME_LENGTH: Final = 120
@@ -109,9 +111,9 @@ def _render_foreign_key(
     target, label = value.get("value"), value.get("label")
     if column == "file_id" and isinstance(target, int):
         # The label is the path, which must not be in the row twice.
-        return _render_link(
-            urls.file(target), format_cell(target if row["path"] else label, MAX_NAME_LENGTH)
-        )
+        text = format_cell(target if row["path"] else label, MAX_NAME_LENGTH)
+        url = _file_url(row, target, urls)
+        return escape(target) if url is None else _render_link(url, text)
     if column == "code" and isinstance(target, str):
         return _render_link(urls.code(target), format_cell(label, MAX_NAME_LENGTH))
     return None
@@ -135,25 +137,29 @@ class _Row:
 
 
 def _file_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
-    return urls.file(value) if isinstance(value, int) else None
+    return urls.file(value) if isinstance(value, int) and value >= 0 else None
 
 
 def _path_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
     """Link to the row of a file, by its ID if the row has one, and otherwise by its path."""
     if isinstance(row["file_id"], int):
-        return urls.file(row["file_id"])
+        return _file_url(row, row["file_id"], urls)
     if row["present"] == 0:  # a checkpoint file that does not exist
         return None
-    return urls.place(value) if isinstance(value, str | bytes) else None
+    return urls.place(value) if _is_in_log_dir(value) else None
 
 
 def _position_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
     if not isinstance(value, int):
         return None
     if isinstance(row["file_id"], int):
-        return urls.record(row["file_id"], value)
-    path = row["path"]
-    return urls.place(path, value) if isinstance(path, str | bytes) and path else None
+        return urls.record(row["file_id"], value) if row["file_id"] >= 0 else None
+    return urls.place(row["path"], value) if _is_in_log_dir(row["path"]) else None
+
+
+def _is_in_log_dir(path: Any) -> bool:
+    """Is this a path that ``files`` can have? Only the files of backups have absolute paths."""
+    return isinstance(path, str | bytes) and name_bytes(path)[:1] not in {b"", b"/"}
 
 
 def _group_url(row: _Row, value: Any, urls: PageUrls) -> str | None:

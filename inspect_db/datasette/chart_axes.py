@@ -125,6 +125,13 @@ def draw_silence(x: float, y: float, tone: str = "") -> Markup:
     ).format(tone, x, y, RIGHT)
 
 
+def draw_unconfirmed(path: str, tone: str = "") -> Markup:
+    """Draw a line of unconfirmed commits. It is thin, and lies on a wide mark."""
+    return Markup(
+        '<path class="unconfirmed" d="{0}"/><path class="series thin {1}" d="{0}"/>'
+    ).format(path, tone)
+
+
 def assemble_chart(
     label: str,
     offsets: OffsetAxis,

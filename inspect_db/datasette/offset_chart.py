@@ -6,7 +6,8 @@ point is one snapshot of the group's offsets, and ``lives`` lists the group's ep
 Each partition is a line of steps, and each lifecycle epoch is a band. Where commits are no longer
 on disk, the line is a dashed slope, because a flat step would look like an outage. A vertical line
 marks where the group began again without its offsets. A snapshot that a broker rejects is not part
-of a line. It has rings instead, which link to its record.
+of a line. It has rings instead, which link to its record. Unconfirmed snapshots from backups have
+lines of their own.
 
 The time axis ends at the timeline's ``last_event``, if it has one. After the last commit of the
 current epoch, each line goes on as dots, so that a group that has stopped does not look healthy.
@@ -22,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby, pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from markupsafe import Markup
 
@@ -38,6 +39,7 @@ from inspect_db.datasette.chart_axes import (
     assemble_chart,
     draw_silence,
     draw_ticks,
+    draw_unconfirmed,
     to_chart_percent,
 )
 from inspect_db.datasette.filters import parse_time, truncate
@@ -61,6 +63,12 @@ class _Axes:
     offsets: OffsetAxis
     times: TimeAxis | None = None
     commit_width: float = 0
+
+
+class _Step(NamedTuple):
+    x: float
+    y: float
+    follows_gap: bool
 
 
 def draw_offsets(timeline: JsonObject, urls: PageUrls, *, by_time: bool) -> Markup:
@@ -222,16 +230,22 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
     ]
     for index in range(len(timeline["series"])):
         for epoch, epoch_points in groupby(accepted, key=lambda item: item[0]["epoch"]):
-            drawn = [item for item in epoch_points if item[0]["offsets"][index] is not None]
-            steps = [(x, axes.offsets.y(point["offsets"][index])) for point, x in drawn]
+            steps: list[_Step] = []
+            doubtful: list[_Step] = []
+            for point, x in epoch_points:
+                if (offset := point["offsets"][index]) is not None:
+                    step = _Step(x, axes.offsets.y(offset), point["follows_gap"])
+                    (doubtful if point["unconfirmed"] else steps).append(step)
+            if doubtful:
+                yield draw_unconfirmed(f"{_trace_steps(doubtful)[0]}h0", f"s{index}")
             if steps:
-                path, gaps = _trace_steps(steps, [point["follows_gap"] for point, _ in drawn])
+                path, gaps = _trace_steps(steps)
                 # Even with length 0, the round ends of the line make a single commit visible.
                 path += f"h{axes.commit_width:.2f}"
                 # A flat line that is less than one percent wide is drawn as a dot.
                 is_dot = (
-                    len({y for _, y in steps}) == 1
-                    and steps[-1][0] + axes.commit_width < steps[0][0] + 1
+                    len({step.y for step in steps}) == 1
+                    and steps[-1].x + axes.commit_width < steps[0].x + 1
                 )
                 yield Markup('<path class="series s{}{}" d="{}"/>').format(
                     index, " dot" if is_dot else "", path
@@ -239,18 +253,16 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                 if gaps:
                     yield Markup('<path class="series s{} gap" d="{}"/>').format(index, gaps)
                 if axes.times and epoch == _find_current_epoch(timeline):
-                    yield draw_silence(*steps[-1], f"s{index}")
+                    yield draw_silence(steps[-1].x, steps[-1].y, f"s{index}")
 
 
-def _trace_steps(
-    steps: Sequence[tuple[float, float]], follows_gap: Sequence[bool]
-) -> tuple[str, str]:
+def _trace_steps(steps: Sequence[_Step]) -> tuple[str, str]:
     """Return the path of the known steps, and the path across the gaps between them."""
-    known, gaps = "M{:.2f} {:.1f}".format(*steps[0]), ""
-    for (start, (x, y)), is_gap in zip(pairwise(steps), follows_gap[1:], strict=True):
-        if is_gap:
+    known, gaps = f"M{steps[0].x:.2f} {steps[0].y:.1f}", ""
+    for start, (x, y, follows_gap) in pairwise(steps):
+        if follows_gap:
             known += f"h0M{x:.2f} {y:.1f}"
-            gaps += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
+            gaps += f"M{start.x:.2f} {start.y:.1f}L{x:.2f} {y:.1f}"
         else:
             known += f"H{x:.2f}V{y:.1f}"
     return known, gaps
@@ -272,7 +284,7 @@ def _draw_marks(timeline: JsonObject, axes: _Axes, urls: PageUrls) -> Iterator[M
             if offset is not None:
                 ring = Markup('<circle cx="{:.2f}%" cy="{:.1f}" r="5"/>')
                 shapes += ring.format(position, axes.offsets.y(offset))
-        if point["position"] < 0:  # a record from a JSON report has no page
+        if min(point["file_id"], point["position"]) < 0:  # from a backup or a JSON report
             yield Markup('<g class="{}">{}</g>').format(kind, shapes)
         else:
             url = urls.record(point["file_id"], point["position"])

@@ -9,7 +9,14 @@ from inspect_db.datasette.responses import (
     Page,
 )
 from inspect_db.pages import are_groups_recovered
-from inspect_db.pages.consumers import groups, missed_marks, missed_records, offset_history, stalls
+from inspect_db.pages.consumers import (
+    backups,
+    groups,
+    missed_marks,
+    missed_records,
+    offset_history,
+    stalls,
+)
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.storage import topic_history
 from inspect_db.sql.result_cache import run_cached
@@ -56,6 +63,9 @@ def show_group(page: Page) -> Any:
     document = groups.describe_group(page.connection, name)
     if document is None:
         raise page.unknown_name_error("group", name, page.urls.group)
+    if "files" in page.viewable_tables:
+        for epoch in document["epochs"]:
+            backups.name_backups(page.connection, epoch["records"] + epoch["revisions"])
     if set(offset_history.LAST_EVENT_TABLES).issubset(page.viewable_tables):
         offset_history.add_last_event(page.connection, document["timeline"])
     axis = offset_chart.choose_default_axis(document["timeline"])

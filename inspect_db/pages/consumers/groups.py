@@ -239,13 +239,20 @@ def _list_lifecycle_records(connection: SqlConnection, name: SqlName) -> list[Js
 
 
 def _add_mark(item: JsonObject) -> JsonObject:
-    """Add ``mark``, a label for what a broker does with the record, and the ``reason``."""
+    """Add ``mark``, a label for what a broker does with the record, and the ``reason``.
+
+    The name of a ``backup`` needs another permission, so ``backups.name_backups`` adds it.
+    """
     mark = _MARKS.get(item["disposition"], item["disposition"])
     if item["code"] in {"lifecycle_conflict", "offset_snapshot_conflict"}:
         mark = "conflict"
-    if item["state"] != "live":
+    reason = _REASONS.get(item["disposition"])
+    if item["state"] in {"backup", "unconfirmed"}:
+        mark, reason = item["state"], None
+    elif item["state"] != "live":
         mark = "not read"
-    return {**item, "mark": mark, "reason": _REASONS.get(item["disposition"])}
+    origin = {"backup": None, "unconfirmed": int(mark == "unconfirmed")}
+    return {**item, "mark": mark, "reason": reason, **origin}
 
 
 def _oldest_shown(connection: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
@@ -309,13 +316,15 @@ def _add_offsets(connection: SqlConnection, revisions: list[JsonObject]) -> None
             "where file_id = ? and position = ? order by partition",
             location,
         )
-        before = previous_offsets.get((item["topic"], item["epoch"]), {})
+        before = previous_offsets.get((item["topic"], item["epoch"], item["unconfirmed"]), {})
         for offset in offsets:
             previous = before.get(offset["partition"])
             offset["change"] = None if previous is None else offset["committed_offset"] - previous
-        previous_offsets[item["topic"], item["epoch"]] = {
-            offset["partition"]: offset["committed_offset"] for offset in offsets
-        }
+        # An unconfirmed snapshot precedes only its like, as in the view ``offset_revisions``.
+        for unconfirmed in {1, item["unconfirmed"]}:
+            previous_offsets[item["topic"], item["epoch"], unconfirmed] = {
+                offset["partition"]: offset["committed_offset"] for offset in offsets
+            }
         item["items"] = offsets[:MAX_PARTITIONS]
         item["items_total"] = len(offsets)
 

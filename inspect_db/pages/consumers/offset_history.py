@@ -4,7 +4,7 @@ Each commit writes a *snapshot* of the group's offsets with the next revision nu
 the sequence of snapshots for one topic in one epoch of the group.
 
 A group can have millions of snapshots. So the chart gets a sample of evenly spaced revisions, plus
-the snapshots that are rejected, disputed, or next to a loss.
+the snapshots that are rejected, disputed, next to a loss, or at the edge of unconfirmed ones.
 
 A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
 revision but different offsets. A *loss* is a row of ``offset_losses``: a later commit was lower, or
@@ -17,6 +17,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
+from inspect_db.sql.commit_history import list_revision_ranges
 from inspect_db.sql.last_event import read_last_event
 from inspect_db.sql.notes import notes_on_older_losses
 from inspect_db.values import SqlName, to_sql_name, to_sql_number
@@ -31,7 +32,8 @@ _MAX_HISTORIES: Final = 24
 LAST_EVENT_TABLES: Final = ("build", "group_lives", "transactions")
 
 _SNAPSHOT: Final = (
-    "select topic, epoch, revision, committed_at, code, disputed, file_id, position "
+    "select topic, epoch, revision, committed_at, code, disputed, file_id, position, "
+    "state = 'unconfirmed' as unconfirmed "
     "from snapshots where group_name = ? and state <> 'deleted'"
 )
 _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
@@ -83,7 +85,8 @@ def _find_snapshot_after(
         "select p.committed_offset from offset_history as p "
         "where (p.group_name, p.topic, p.epoch, p.partition) "
         "= (:group, :topic, :epoch, :partition) "
-        "and p.revision < h.revision and p.state <> 'deleted' order by p.revision desc limit 1"
+        "and p.revision < h.revision and p.state not in ('deleted', 'unconfirmed') "
+        "order by p.revision desc limit 1"
     )
     return fetch_one(
         connection,
@@ -92,7 +95,7 @@ def _find_snapshot_after(
         "= (r.group_name, r.topic, r.epoch, r.first_revision) "
         "where (r.group_name, r.topic, r.epoch) = (:group, :topic, :epoch) "
         "and r.first_committed_at is :committed_at and h.partition = :partition "
-        "and h.committed_offset = :offset_after and h.state <> 'deleted' "
+        "and h.committed_offset = :offset_after and h.state not in ('deleted', 'unconfirmed') "
         f"and (:is_new_epoch or :offset_before = ({previous_offset})) "
         "order by h.revision limit 1",
         {
@@ -114,8 +117,8 @@ def build_offset_timeline(
     """Return the data for the chart of a group's offsets.
 
     ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
-    them. A point ``follows_gap`` if the commit before it is no longer on disk. ``lives`` has the
-    epochs of the group.
+    them. A point ``follows_gap`` if the commit before it is no longer on disk, or if only one of
+    the two is ``unconfirmed``. ``lives`` has the epochs of the group.
     """
     histories = fetch_all(
         connection,
@@ -174,9 +177,15 @@ def _sample_history(
         return snapshots, True
     low, high = int(history["low"]), int(history["high"])
     sql = f"{_IN_HISTORY} and revision >= ? order by revision limit 1"
-    revisions = (to_sql_number(low + (high - low) * step // limit) for step in range(limit + 1))
+    revisions = [low + (high - low) * step // limit for step in range(limit + 1)]
+    # Without these, a confirmed line could pass over unconfirmed commits.
+    if unconfirmed := list_revision_ranges(connection, key, unconfirmed=True):
+        confirmed = list_revision_ranges(connection, key, unconfirmed=False)
+        revisions += (end for it in unconfirmed[-limit:] + confirmed[-limit - 1 :] for end in it)
     return [
-        point for revision in revisions for point in fetch_all(connection, sql, (*key, revision))
+        point
+        for revision in map(to_sql_number, revisions)
+        for point in fetch_all(connection, sql, (*key, revision))
     ], False
 
 
@@ -184,8 +193,9 @@ def _follows_gap(connection: SqlConnection, group: SqlName, point: JsonObject) -
     if (previous := int(point["revision"]) - 1) < 1:
         return False
     key = (group, to_sql_name(point["topic"]), to_sql_number(point["epoch"]))
-    sql = f"{_IN_HISTORY} and revision = ? limit 1"
-    return not connection.execute(sql, (*key, to_sql_number(previous))).fetchall()
+    sql = f"{_IN_HISTORY} and revision = ? and (state = 'unconfirmed') = ? limit 1"
+    values = (*key, to_sql_number(previous), point["unconfirmed"])
+    return not connection.execute(sql, values).fetchall()
 
 
 def _find_notable_snapshots(

@@ -13,6 +13,7 @@ There are three tables of events. ``snapshots`` has the offset commits, with an 
 broker rejects one. ``lifecycle_records`` has the registrations and deletions of groups.
 ``journal_frames`` has the steps of transactions. Accepted commits and steps other than aborts are
 *routine*. They get separate chunks, because the page can fold them into one line.
+So do the events that ``--history`` has added, because the page counts them separately.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from numpy.typing import NDArray
 
 from cursus import layout
 from inspect_db.db.record_reader import SqlConnection
+from inspect_db.schema.coverage import has_backup_history
 from inspect_db.values import SIGNED_MAX, SqlValue
 
 Times = NDArray[np.bytes_]
@@ -39,6 +41,21 @@ _FEW_COMMITS: Final = 50_000
 #: The journal frames that abort a transaction. In an older database, ``initialisation`` is null if
 #: a frame can be either an abort or the initialisation of a producer.
 _ABORT: Final = "(outcome is 'aborted' or initialisation is null)"
+#: The view ``snapshots``, for a range of bytes. If there are few groups, SQLite would read the view
+#: through the index by group, and so read all commits for each chunk.
+_SNAPSHOTS_BY_POSITION: Final = """(
+    select file_id, position, group_name, topic, committed_at, code,
+        coalesce(state, 'live') as state
+    from _consumer_records cross join _histories using (history_id)
+)"""
+#: The states of the records from backups.
+_ORIGINS: Final = ("backup", "unconfirmed")
+#: The files of backups, with the last position and the state of their records. Each has one state.
+_BACKUP_FILES: Final = """
+select file_id, position, state from _backup_files as b
+cross join _consumer_records as r using (file_id)
+where position = (select max(position) from _consumer_records where file_id = b.file_id)
+"""
 
 
 class EventLocation(NamedTuple):
@@ -55,7 +72,8 @@ class Chunk:
     """A chunk: the rows of ``table`` that match ``where``.
 
     ``time_column`` has the time of each event. :meth:`Scan.read` sets ``first`` and ``last`` to the
-    earliest and latest of these times.
+    earliest and latest of these times. If the events are from backups, ``origin`` is their state.
+    A ``source`` is a faster way to read the table.
     """
 
     table: str
@@ -64,6 +82,12 @@ class Chunk:
     routine: bool = False
     first: str = ""
     last: str = ""
+    origin: str | None = None
+    source: str | None = None
+
+    def narrow(self, condition: str, origin: str | None = None) -> Chunk:
+        """Return the part of this chunk that matches an SQL condition."""
+        return replace(self, where=f"{condition} and {self.where}", origin=origin)
 
 
 class Scan:
@@ -79,6 +103,7 @@ class Scan:
     ) -> None:
         self._connection = connection
         self._values = dict(values)
+        self._has_backups = has_backup_history(connection)
         self.chunks = [
             *self._split_commits(),
             *self._split_lifecycle_records(),
@@ -102,20 +127,24 @@ class Scan:
             "state <> 'deleted'", who="+group_name = :who", topic="+topic = :topic"
         )
         yield Chunk("snapshots", "committed_at", f"{where} and code is not null")
-        ranges = ["group_name = :who"]
-        if self._values["who"] is None or self._count_commits() > _FEW_COMMITS:
-            starts = self._chunk_starts("topic = ? and kind = 'segment_log'", layout.INTERNAL_TOPIC)
-            ranges = [
-                f"(file_id, position) >= {low} and (file_id, position) < {high}"
-                for low, high in pairwise([(-1, 0), *starts, (SIGNED_MAX, 0)])
-            ]
-        for in_range in ranges:
-            yield Chunk(
-                "snapshots",
-                "committed_at",
-                f"{in_range} and {where} and code is null",
-                routine=True,
-            )
+        accepted = Chunk("snapshots", "committed_at", f"{where} and code is null", routine=True)
+        if self._values["who"] is not None and self._count_commits() <= _FEW_COMMITS:
+            yield from self._split_by_origin(accepted.narrow("group_name = :who"))
+            return
+        accepted = replace(accepted, source=_SNAPSHOTS_BY_POSITION)
+        starts = self._chunk_starts("topic = ? and kind = 'segment_log'", layout.INTERNAL_TOPIC)
+        for low, high in pairwise([(0, 0), *starts, (SIGNED_MAX, 0)]):
+            yield accepted.narrow(f"(file_id, position) >= {low} and (file_id, position) < {high}")
+        files = self._connection.execute(_BACKUP_FILES).fetchall() if self._has_backups else []
+        for file_id, last_position, state in files:
+            for start in range(0, last_position + 1, _CHUNK_BYTES):
+                in_range = f"position >= {start} and position < {start + _CHUNK_BYTES}"
+                yield accepted.narrow(f"file_id = {file_id} and {in_range}", state)
+
+    def _split_by_origin(self, chunk: Chunk) -> Iterator[Chunk]:
+        yield chunk.narrow(f"state not in {_ORIGINS}")
+        if self._has_backups:
+            yield from (chunk.narrow(f"state = '{state}'", state) for state in _ORIGINS)
 
     def _count_commits(self) -> int:
         # The table has one row for each epoch of a group.
@@ -130,7 +159,7 @@ class Scan:
                 where = self._join_conditions(
                     always, who="group_name = :who", topic="topic = :topic"
                 )
-                yield Chunk("lifecycle_records", "written_at", where)
+                yield from self._split_by_origin(Chunk("lifecycle_records", "written_at", where))
 
     def _split_journal(self) -> Iterator[Chunk]:
         """Yield chunks by byte range. If they are routine, the aborts get a separate one."""
@@ -177,7 +206,7 @@ class Scan:
             since=f"{chunk.time_column} >= :since",
             until=f"{chunk.time_column} <= :until",
         )
-        return f"from {chunk.table} where {chunk.where} and {span}"
+        return f"from {chunk.source or chunk.table} where {chunk.where} and {span}"
 
     def read(self, chunk: Chunk) -> tuple[Chunk, Times]:
         """Return the chunk with ``first`` and ``last`` set, and its times in ascending order."""

@@ -46,13 +46,15 @@ select modified_at as at, 'file_written' as event, topic, path, kind, file_id fr
 where file_id = ?
 """
 _EVENT: Final = """
-select at, event, who, topic, epoch, revision, initialisation, outcome, file_id, position
+select at, event, who, topic, epoch, revision, initialisation, outcome, file_id, position, backup,
+    unconfirmed
 from events where file_id = ? and position = ?
 """
 #: Every line of the page has all of these keys. Those that do not apply are null.
 _KEYS: Final = (
     *("at", "event", "who", "topic", "epoch", "revision", "initialisation", "outcome"),
     *("file_id", "position", "path", "kind", "topics", "offsets", "offsets_total", "code", "run"),
+    *("backup", "unconfirmed"),
 )
 
 
@@ -76,15 +78,19 @@ class TimelineOptions:
 class _Run:
     """The routine events between two other events.
 
-    ``counts`` has their number by table. ``edge_times`` has the first and last time from each
-    chunk, which are all the times of a short run.
+    ``counts`` has their number by table, and ``origins`` that of those from backups by state.
+    ``edge_times`` has the first and last time from each chunk, which are all the times of a short
+    run.
     """
 
     counts: Counter[str] = field(default_factory=Counter)
+    origins: Counter[str] = field(default_factory=Counter)
     edge_times: list[str] = field(default_factory=list)
 
-    def add(self, table: str, times: Times) -> None:
-        self.counts[table] += len(times)
+    def add(self, chunk: Chunk, times: Times) -> None:
+        self.counts[chunk.table] += len(times)
+        if chunk.origin:
+            self.origins[chunk.origin] += len(times)
         self.edge_times += [times[0].decode(), times[-1].decode()]
 
     def to_json(self) -> JsonObject:
@@ -94,6 +100,7 @@ class _Run:
             "events": self.counts.total(),
         }
         run |= {"commits": self.counts["snapshots"], "frames": self.counts["journal_frames"]}
+        run |= {"from_backups": self.origins.total(), "unconfirmed": self.origins["unconfirmed"]}
         return dict.fromkeys(_KEYS) | {"at": run["until"], "event": "run", "run": run}
 
 
@@ -190,7 +197,7 @@ def _read_chunks(
 ) -> Iterator[tuple[Chunk, Times]]:
     """Read each chunk and add it to the histogram. Yield the chunks that have events."""
     for chunk, times in map(scan.read, chunks):
-        histogram.add(times, routine=chunk.routine)
+        histogram.add(times, routine=chunk.routine, unconfirmed=chunk.origin == "unconfirmed")
         if len(times):
             yield chunk, times
 
@@ -213,7 +220,7 @@ def _group_into_runs(
         for number, (low, high) in enumerate(pairwise(ends)):
             if low < high:
                 run = runs.setdefault(len(separators) - number if newest else number, _Run())
-                run.add(chunk.table, times[low:high])
+                run.add(chunk, times[low:high])
     return runs, chunks
 
 

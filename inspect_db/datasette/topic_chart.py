@@ -7,15 +7,16 @@ beside the end of their line. The others are grey.
 A line has steps where every commit is known, and is dashed where commits are no longer on disk.
 After the last commit of a registered group, it goes on as dots to the end of the chart.
 
-Over days, all lines are one diagonal. So a band marks each silence of the producers, and
-:mod:`inspect_db.datasette.lag_chart` draws a small line for each group.
+Over days, all lines are one diagonal. So a band marks each silence of the producers, another
+marks each outage of a group, and :mod:`inspect_db.datasette.lag_chart` draws a small line for each
+group.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Final
 
@@ -32,6 +33,7 @@ from inspect_db.datasette.chart_axes import (
     assemble_chart,
     draw_silence,
     draw_ticks,
+    draw_unconfirmed,
     to_datetime,
 )
 from inspect_db.datasette.filters import parse_time, truncate
@@ -45,6 +47,9 @@ _RECENT: Final = {"Last day": timedelta(days=1), "Last hour": timedelta(hours=1)
 _COLOURED: Final = 7
 #: The height of one line of a label, in pixels.
 _TEXT_HEIGHT: Final = 15
+#: So many outages have a band, and a label. The longest come first.
+_OUTAGE_BANDS: Final = 8
+_OUTAGE_LABELS: Final = 3
 #: The events of a topic's history after which its offsets begin at 0.
 _RESETS: Final = {
     "truncated": "truncated",
@@ -59,8 +64,9 @@ class TopicChart:
     """An ``image``, and what its caption must explain.
 
     ``features`` has ``missing``, ``omitted``, ``silence``, ``epoch``, ``reset``, ``log``,
-    ``log_gap``, ``lag`` and ``behind`` if they occur. ``unmarked`` counts the truncations of the
-    topic that have no line. The first ``coloured`` groups have a colour.
+    ``log_gap``, ``lag``, ``behind``, ``outage`` and ``unconfirmed`` if they occur. ``unmarked``
+    counts the truncations of the topic that have no line. The first ``coloured`` groups have a
+    colour.
     """
 
     image: Markup
@@ -80,6 +86,34 @@ class _Axes:
         return self.times.x(to_datetime(point["at"])), self.offsets.y(point["offset"])
 
 
+@dataclass(frozen=True, slots=True)
+class _Outage:
+    """A pause of a group, from the horizontal position ``start`` to ``end``."""
+
+    start: float
+    end: float
+    tone: str
+    text: str
+    since: datetime
+
+    def draw_band(self) -> Markup:
+        return Markup(
+            '<rect class="outage {}" x="{:.2f}%" width="{:.2f}%" y="{}" height="{}">'
+            "<title>{} after {}</title></rect>"
+        ).format(
+            *(self.tone, self.start, self.end - self.start, TOP, BOTTOM - TOP),
+            *(self.text, f"{self.since:%Y-%m-%d %H:%M:%S}"),
+        )
+
+    def draw_label(self, row: int) -> Markup:
+        # The lines rise, so the upper left and the lower right are free.
+        shift = (row + 2) * _TEXT_HEIGHT
+        left, right = ("last", self.start, -5, TOP + shift), ("first", self.end, 5, BOTTOM - shift)
+        return Markup('<text class="pause wide {}" x="{:.2f}%" dx="{}" y="{}">{}</text>').format(
+            *(left if self.start + self.end > 100 else right), self.text
+        )
+
+
 def draw_progress(document: JsonObject) -> TopicChart | None:
     """Draw the chart for the document of a topic. Return ``None`` if there is nothing to draw."""
     progress = document.get("progress") or {"groups": []}
@@ -90,6 +124,7 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
         return None
     lines = [line for _, group in groups for line in group["lines"]]
     points = [point for line in lines for point in line["points"]]
+    confirmed = [line for line in lines if not line["unconfirmed"]]
     # The present log end says nothing about a span that ends earlier.
     log_end = None if (progress["until"] or "9") < progress["last_time"] else progress["log_end"]
     axes = _compute_axes(progress, points + ends, log_end)
@@ -107,12 +142,14 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
     )
     later = sum(to_datetime(item["at"]) > axes.times.end for item in resets) if is_numbered else 0
     edges = [MARGIN, *(x for x, _ in marked), RIGHT]
+    outages = _select_outages(groups, axes.times)
     chart = assemble_chart(
         "The log end and the committed offsets over time. The table below describes each group.",
         axes.offsets,
         behind=(
             *_draw_bands(edges, epoch - later if is_numbered and epoch > 1 else None),
             *_draw_idle_bands(appends["silences"], axes.times),
+            *(outage.draw_band() for outage in outages),
         ),
         lines=(
             _draw_appends(appends["points"], axes),
@@ -123,14 +160,16 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
             *draw_ticks(axes.times.list_ticks(), axes.offsets),
             *_draw_log_end(log_end, RIGHT - 1 if ends else edges[-2], axes),
             *_draw_resets(marked),
+            *(outage.draw_label(row) for row, outage in enumerate(outages[:_OUTAGE_LABELS])),
             *(mark for number, group in groups for mark in _draw_starts(number, group, axes)),
         ),
     )
-    features = {point["between"] for line in lines for point in line["points"][1:]} - {"nothing"}
+    features = {it["between"] for line in confirmed for it in line["points"][1:]} - {"nothing"}
+    features |= {"unconfirmed" for it in lines if it["unconfirmed"]} | {"outage" for _ in outages}
     # A line can begin before the span, and then the gap before that point is not in the chart.
-    starts = [it["points"][0] for it in lines if not _begins_before(it, axes.times)]
+    starts = [it["points"][0] for it in confirmed if not _begins_before(it, axes.times)]
     features |= {"missing" for point in starts if point["between"] == "missing"}
-    features |= {"epoch" for line in lines if _begins_epoch(line)} | {"reset" for _ in marked}
+    features |= {"epoch" for line in confirmed if _begins_epoch(line)} | {"reset" for _ in marked}
     features |= {"silence" for line in lines if line["holds"] and line["has_last_commit"]}
     features |= {"log_gap" if it["offset"] is None else "log" for it in appends["points"]}
     small_lines = {
@@ -236,6 +275,19 @@ def _draw_idle_bands(silences: Sequence[JsonObject], times: TimeAxis) -> Iterato
             yield Markup('<text class="pause {}" x="{:.2f}%" y="{}">{}</text>').format(*place, text)
 
 
+def _select_outages(groups: Sequence[tuple[int, JsonObject]], times: TimeAxis) -> list[_Outage]:
+    outages = []
+    for number, group in groups:
+        for outage in (it for line in group["lines"] for it in line["outages"]):
+            since, until = to_datetime(outage["since"]), to_datetime(outage["until"])
+            length = format_duration((until - since).total_seconds(), short=True)
+            text = f"{_format_name(group, 24)}: no commit for {length}"
+            outages.append(
+                _Outage(times.x(since), times.x(until), _choose_tone(number), text, since)
+            )
+    return sorted(outages, key=lambda it: it.start - it.end)[:_OUTAGE_BANDS]
+
+
 def _draw_log_end(log_end: int | None, start: float, axes: _Axes) -> Iterator[Markup]:
     """Mark the present end of the log, which is known even if records have no time."""
     if log_end is not None:
@@ -246,28 +298,39 @@ def _draw_log_end(log_end: int | None, start: float, axes: _Axes) -> Iterator[Ma
 
 
 def _draw_group(number: int, group: JsonObject, axes: _Axes) -> Markup:
-    known = missing = ""
+    known = missing = doubtful = ""
     for line in group["lines"]:
-        positions = [axes.locate(point) for point in line["points"]]
-        known += "M{:.2f} {:.1f}h0".format(*positions[0])
-        for point, (start, (x, y)) in zip(line["points"][1:], pairwise(positions), strict=True):
-            if point["between"] == "nothing":
-                known += f"H{x:.2f}V{y:.1f}"
-            elif point["between"] == "omitted":
-                known += f"L{x:.2f} {y:.1f}"
-            else:
-                missing += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
-                known += f"M{x:.2f} {y:.1f}h0"
-        if line["holds"] and not line["has_last_commit"]:
-            known += f"H{RIGHT}"
-    paths = Markup('<path class="series" d="{}"/>').format(known)
+        steps, gaps = _trace_line(line, axes)
+        if line["unconfirmed"]:
+            doubtful += steps
+        else:
+            known, missing = known + steps, missing + gaps
+    paths = draw_unconfirmed(doubtful) if doubtful else Markup("")
+    paths += Markup('<path class="series" d="{}"/>').format(known)
     if missing:
         paths += Markup('<path class="series gap" d="{}"/>').format(missing)
     if line["holds"] and line["has_last_commit"]:
-        paths += draw_silence(*positions[-1])
+        paths += draw_silence(*axes.locate(line["points"][-1]))
     return Markup('<g id="line-{0}" class="group {1}"><title>{0} {2}</title>{3}</g>').format(
         number, _choose_tone(number), _format_name(group), paths
     )
+
+
+def _trace_line(line: JsonObject, axes: _Axes) -> tuple[str, str]:
+    """Return the path of the known commits, and the path across the gaps between them."""
+    positions = [axes.locate(point) for point in line["points"]]
+    known, missing = "M{:.2f} {:.1f}h0".format(*positions[0]), ""
+    for point, (start, (x, y)) in zip(line["points"][1:], pairwise(positions), strict=True):
+        if point["between"] == "nothing":
+            known += f"H{x:.2f}V{y:.1f}"
+        elif point["between"] == "omitted":
+            known += f"L{x:.2f} {y:.1f}"
+        else:
+            missing += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
+            known += f"M{x:.2f} {y:.1f}h0"
+    if line["holds"] and not line["has_last_commit"]:
+        known += f"H{RIGHT}"
+    return known, missing
 
 
 def _begins_epoch(line: JsonObject) -> bool:
@@ -283,7 +346,7 @@ def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup
     """Mark the first point of a line if it begins a new epoch, or if earlier commits are gone."""
     for line in group["lines"]:
         first = line["points"][0]
-        if _begins_before(line, axes.times):
+        if line["unconfirmed"] or _begins_before(line, axes.times):
             continue
         if first["between"] == "missing":
             shape, text = "M-3.5 -3.5h7v7h-7z", "earlier commits are no longer on disk"

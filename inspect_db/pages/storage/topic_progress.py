@@ -11,7 +11,11 @@ the previous one, or the start of the epoch:
 With ``since``, a line begins at its last commit before that time, whose offset still applies. If a
 line ``holds``, its last offset applies up to the end of the chart. Its points ``behind`` come from
 :mod:`inspect_db.pages.storage.behind_leader`, and ``lag`` from ``group_lag`` beside it. The key
-``appends`` has the log end over time, from ``log_end``, if records have times.
+``appends`` has the log end over time, from ``log_end``, if records have times. The ``outages``
+of a line come from :mod:`inspect_db.pages.storage.outages`.
+
+The ``unconfirmed`` commits of an epoch, which are from backups, have a line of their own. Nothing
+is measured from them, and for every other line they are ``missing``.
 
 A topic can have thousands of groups, partitions or epochs, and millions of commits. The constants
 below limit what is read of each.
@@ -27,6 +31,7 @@ from inspect_db.pages.consumers.offset_history import LAST_EVENT_TABLES, is_long
 from inspect_db.pages.storage.behind_leader import Stretch, format_seconds, measure_behind_leader
 from inspect_db.pages.storage.group_lag import add_lags
 from inspect_db.pages.storage.log_end import LogEnd
+from inspect_db.pages.storage.outages import add_outages
 from inspect_db.pages.time_span import TimeSpan
 from inspect_db.sql.commit_history import Commit, History, parse_seconds
 from inspect_db.sql.commit_pace import Period
@@ -117,17 +122,20 @@ def _read_progress(
     log_end = _read_log_end(connection, topic, partition)
     log = LogEnd(connection, topic, partition) if is_timed and log_end is not None else None
     appended = [format_seconds(pick(log.bounds)) for pick in (min, max) if log and log.bounds]
-    first_commit = min((it.read_ends()[0].stored_time for _, it in histories), default="")
+    starts = [(it.read_ends()[0].stored_time, it.unconfirmed) for _, it in histories]
+    first_commit = min((time for time, _ in starts), default="")
     latest = max([last_event or "", *appended])
     first = min([first_commit or latest, *appended])
     begin, end = max(span.since or first, first), min(span.until or latest, latest)
-    committing = _to_period(first_commit, last_event or "")
+    first_confirmed = min((time for time, unconfirmed in starts if not unconfirmed), default="")
+    committing = _to_period(first_confirmed, last_event or "")
     for group in groups:
         del group["total"]
         group |= {"lines": [], "offset": None, "seconds_since_commit": None, "silent": False}
     stretches = []
     for group, history in histories:
         is_current = bool(group["reads"]) and int(history.epoch) == group["epoch"]
+        is_current &= not history.unconfirmed
         if is_current and (last := history.read_ends()[1]).has_offset:
             group.update(_describe_last_commit(group, last, log_end, committing))
         if begin <= end and (stretch := _cut_stretch(history, span, is_current)):
@@ -139,6 +147,7 @@ def _read_progress(
         log.read_grid(_to_period(begin, end))
         add_lags(lines, log)
         appends = log.describe()
+    add_outages(lines, log if appends else None, _to_period(begin, end))
     # The order gives each group its colour, so it must not depend on the span.
     drawn = {group["group_name"] for group, it in histories if it.read_ends()[1].has_offset}
     groups.sort(key=lambda group: (group["group_name"] not in drawn, not group["silent"]))
@@ -166,19 +175,23 @@ def _to_period(begin: str, end: str) -> Period:
 def _list_histories(
     connection: SqlConnection, topic: SqlName, partition: int | None, groups: list[JsonObject]
 ) -> tuple[list[tuple[JsonObject, History]], bool]:
-    """Return each group with each of its epochs, oldest first, and whether some were left out."""
+    """Return each group with each of its epochs, oldest first, and whether some were left out.
+
+    The unconfirmed commits of an epoch come before its others.
+    """
     most = MAX_LINES // max(len(groups), 1)
     plausible = read_plausible_period(connection)
     number = None if partition is None else to_sql_number(partition)
-    histories, has_more = [], False
+    histories: list[tuple[JsonObject, History]] = []
+    has_more = False
     for group in groups:
         name = to_sql_name(group["group_name"])
         epochs = connection.execute(_EPOCHS, (name, topic, most + 1)).fetchall()
         has_more |= len(epochs) > most
         for (epoch,) in reversed(epochs[:most]):
             history = History(connection, name, topic, epoch, number, plausible)
-            if history.read_ends():
-                histories.append((group, history))
+            doubtful = History(connection, name, topic, epoch, number, plausible, unconfirmed=True)
+            histories += ((group, it) for it in (doubtful, history) if it.read_ends())
     return histories, has_more
 
 
@@ -200,21 +213,24 @@ def _cut_stretch(history: History, span: TimeSpan, is_current: bool) -> Stretch 
 def _add_lines(
     stretches: list[tuple[JsonObject, Stretch]], period: Period, max_commits: int
 ) -> list[tuple[JsonObject, Stretch]]:
-    """Add a line for each stretch to its group, and return the lines."""
+    """Add a line for each stretch to its group, and return the confirmed lines."""
     lines = []
     limit = min(min(_MAX_POINTS, max_commits) // max(len(stretches), 1), MAX_LINE_POINTS)
-    distances: list[list[JsonObject]] = [[] for _ in stretches]
-    if len({stretch.history.group for _, stretch in stretches}) > 1:
+    confirmed = [stretch for _, stretch in stretches if not stretch.history.unconfirmed]
+    distances: list[list[JsonObject]] = []
+    if len({stretch.history.group for stretch in confirmed}) > 1:
         max_compared = min(MAX_COMPARED, max_commits)
-        distances = measure_behind_leader(
-            [it for _, it in stretches], period, max_compared, 2 * limit
-        )
-    for (group, stretch), behind in zip(stretches, distances, strict=True):
+        distances = measure_behind_leader(confirmed, period, max_compared, 2 * limit)
+    for group, stretch in stretches:
+        history = stretch.history
+        behind = distances.pop(0) if distances and not history.unconfirmed else []
         if points := _sample_points(stretch, limit):
-            line = {"epoch": int(stretch.history.epoch), "points": points, "holds": stretch.holds}
-            is_final = stretch.last == stretch.history.read_ends()[1]
-            group["lines"].append(line | {"has_last_commit": is_final, "behind": behind})
-            lines.append((group["lines"][-1], stretch))
+            line = {"epoch": int(history.epoch), "points": points, "holds": stretch.holds}
+            is_final = not history.unconfirmed and stretch.last == history.read_ends()[1]
+            line |= {"has_last_commit": is_final, "behind": behind, "outages": []}
+            group["lines"].append(line | {"unconfirmed": history.unconfirmed})
+            if not history.unconfirmed:
+                lines.append((group["lines"][-1], stretch))
     return lines
 
 

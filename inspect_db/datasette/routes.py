@@ -21,7 +21,7 @@ from inspect_db.datasette.views import (
     topics,
     transactions,
 )
-from inspect_db.pages.consumers import missed_records, offset_history, stalls
+from inspect_db.pages.consumers import backups, missed_records, offset_history, stalls
 from inspect_db.pages.records import search
 from inspect_db.pages.storage import topic_history, topic_progress
 
@@ -29,6 +29,7 @@ _BASE: Final = r"^/-/cursus/(?P<database>[^/]+)"
 _TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
 _PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
 _GROUP_MARKS: Final = (*stalls.TABLES, *missed_records.TABLES)
+_OVERVIEW: Final = (*_GROUP_MARKS, *backups.TABLES)
 
 
 def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[..., Any]]:
@@ -38,14 +39,14 @@ def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[...,
 
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", navigation.list_databases),
-    (rf"{_BASE}/?$", create_handler(diagnosis.show_overview, optional=_GROUP_MARKS)),
+    (rf"{_BASE}/?$", create_handler(diagnosis.show_overview, optional=_OVERVIEW)),
     (
         rf"{_BASE}/verdict\.json$",
         create_handler(diagnosis.show_verdict, optional=["incomplete_transactions"]),
     ),
     (
         rf"{_BASE}/overview(?P<json>\.json)$",
-        create_handler(diagnosis.show_overview, optional=_GROUP_MARKS),
+        create_handler(diagnosis.show_overview, optional=_OVERVIEW),
     ),
     (rf"{_BASE}/inventory\.json$", create_handler(inventory.show_manifest_report)),
     (rf"{_BASE}/consumer-records\.json$", create_handler(inventory.show_consumer_report)),

@@ -18,6 +18,7 @@ from inspect_db.datasette.responses import (
 from inspect_db.datasette.urls import page_urls
 from inspect_db.datasette.views.groups import list_viewable_stalls, survey_viewable_groups
 from inspect_db.incident import verdict
+from inspect_db.pages.consumers import backups
 from inspect_db.pages.consumers.missed_marks import mark_groups
 from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
@@ -32,6 +33,8 @@ def show_overview(page: Page) -> Any:
     document = overview.build_overview(page.connection, survey.missed) | list_viewable_stalls(page)
     lists = filter(None, (document["most_lag"], document["troubled_groups"]))
     document |= mark_groups(page.connection, survey, [it for one in lists for it in one["items"]])
+    if set(backups.TABLES).issubset(page.viewable_tables):
+        document["backup_history"] = backups.describe_history(page.connection)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",

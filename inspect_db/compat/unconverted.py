@@ -25,10 +25,12 @@ _OPTIONAL_COLUMNS: Final = {
     "snapshot_runs": ("unconfirmed",),
     "transactions": ("initialisation",),
 }
+#: The values of these columns are known, because an older database has no rows from backups.
+_KNOWN_VALUES: Final = {"backup": "null", "unconfirmed": "0"}
 
 
 def adapt_to_stored_schema(stored: apsw.Connection, sql: str) -> tuple[str | None, list[str]]:
-    """Return a form of ``sql`` that runs on ``stored``, and the columns that are null in it.
+    """Return a form of ``sql`` that runs on ``stored``, and the columns that are unknown in it.
 
     The statement is ``None`` if no such form exists.
     """
@@ -43,9 +45,9 @@ def adapt_to_stored_schema(stored: apsw.Connection, sql: str) -> tuple[str | Non
         if missing := [
             name for name in _OPTIONAL_COLUMNS[table] if name in words and name not in present
         ]:
-            nulls = ", ".join(f"null as {column}" for column in missing)
-            padded_tables.append(f"{table} as (select *, {nulls} from main.{table})")
-            null_columns.update(missing)
+            added = ", ".join(f"{_KNOWN_VALUES.get(it, 'null')} as {it}" for it in missing)
+            padded_tables.append(f"{table} as (select *, {added} from main.{table})")
+            null_columns.update(set(missing) - _KNOWN_VALUES.keys())
     sql = f"with {', '.join(padded_tables)}\nselect * from (\n{sql}\n)"
     return (sql, sorted(null_columns)) if padded_tables and _compiles(stored, sql) else (None, [])
 

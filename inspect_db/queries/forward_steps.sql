@@ -51,6 +51,7 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
             )
             from snapshots as s
             where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
+              and s.revision > iif(upper, middle, low)
               and s.revision <= iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2)
               and s.state not in ('deleted', 'unconfirmed')
             order by s.revision desc

@@ -7,14 +7,17 @@ change less when other programs share the machine. Memory is the peak of the lar
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import random
+import shutil
 import sqlite3
 import statistics
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
@@ -22,10 +25,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
+from bench import index_data
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
-from bench.history_data import History, Shape
+from bench.history_data import History, Shape, write_nights
 from bench.times import run_inspector
 from cursus import layout
+from cursus.formats.recovery.checksum_list import encode_line
 from inspect_db.db.database import open_database
 from inspect_db.pages.consumers import groups
 from inspect_db.sql import catalogue, session
@@ -197,6 +202,84 @@ def rebuilds(scale: Scale, revisions: int) -> Figures:
     return found
 
 
+def backups(scale: Scale, revisions: int, topic_records: int = 0) -> Figures:
+    """Compare ``build --history`` with the build of one directory that has the same commits.
+
+    The figures are CPU seconds, or their ratios within a round. The *allowance* is
+    1.5 times that build, plus half a second for each backup. With ``topic_records``, another build
+    has backups with a topic of that size.
+    """
+    shape = Shape(revisions=66 if scale.quick else revisions)
+    with scale.place() as folder:
+        log_dir, series, uncompacted = folder / "log", folder / "series", folder / "uncompacted"
+        write_nights(log_dir, series, uncompacted, shape)
+        builds: dict[str, tuple[object, ...]] = {
+            "uncompacted": (uncompacted,),
+            "history": (log_dir, "--history", series),
+            "alone": (log_dir,),
+        }
+        if topic_records:
+            _add_large_topic(series, folder / "large", 1000 if scale.quick else topic_records)
+            builds["large_topics"] = (log_dir, "--history", folder / "large")
+        costs: dict[str, list[Cost]] = defaultdict(list)
+        for _ in range(scale.runs):
+            for name, arguments in builds.items():
+                database = folder / f"{name}.db"
+                database.unlink(missing_ok=True)
+                costs[name].append(_inspect("build", *arguments, "-o", database))
+                if name != "large_topics":
+                    update = _inspect("build", *arguments, "-o", database, "--update")
+                    costs[f"{name}_update"].append(update)
+        commits = {name: _count_commits(folder / f"{name}.db") for name in builds}
+        # A build that leaves backups out would be fast too.
+        if len({count for name, count in commits.items() if name != "alone"}) > 1:
+            raise RuntimeError(f"the databases have different commits: {commits}")
+        found: Figures = {
+            "commits": commits["history"],
+            "commits_alone": commits["alone"],
+            "backups_mib": sum(it.stat().st_size for it in series.rglob("*.log")) / MIB,
+            "history_mib": max(cost.mib for cost in costs["history"]),
+            "uncompacted_mib": max(cost.mib for cost in costs["uncompacted"]),
+        }
+        nights = len(os.listdir(series))
+    cpu = {name: [cost.cpu for cost in each] for name, each in costs.items()}
+    cpu["allowance"] = [1.5 * seconds + 0.5 * nights for seconds in cpu["uncompacted"]]
+    found |= {f"cpu_{name}": statistics.median(each) for name, each in cpu.items()}
+    pairs = (pair for pair in _WITH_BACKUPS if pair[0] in cpu)
+    return found | {f"cpu_{name}_to_{base}": ratio(cpu, name, base) for name, base in pairs}
+
+
+_WITH_BACKUPS: Final = (
+    ("history", "allowance"),
+    ("history", "uncompacted"),
+    ("large_topics", "history"),
+    ("history_update", "alone_update"),
+    ("history_update", "uncompacted_update"),
+)
+
+
+def _add_large_topic(series: Path, target: Path, records: int) -> None:
+    """Copy a series, and add a topic of 100 partitions to each backup. Links save the space."""
+    donor = target.with_name("donor")
+    index_data.make(donor, index_data.Shape(records, partitions=100))
+    lines = [
+        encode_line(f"events/{path.name}", hashlib.sha256(path.read_bytes()).digest())
+        for path in sorted((donor / "events").iterdir())
+    ]
+    shutil.copytree(series, target, copy_function=os.link)
+    for backup in target.iterdir():
+        shutil.copytree(donor / "events", backup / "events", copy_function=os.link)
+        checksums = backup / layout.CHECKSUM_LIST
+        listed = checksums.read_bytes()
+        checksums.unlink()  # the other series has the same file
+        checksums.write_bytes(listed + b"".join(lines))
+
+
+def _count_commits(database: Path) -> int:
+    with closing(sqlite3.connect(database)) as connection:
+        return int(connection.execute("select sum(commits) from group_lives").fetchone()[0])
+
+
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of this group."""
     ratios = [
@@ -221,7 +304,15 @@ def benchmarks() -> list[Benchmark]:
     ]
     compared = ("update", "query") if os.environ.get("BASELINE_PYTHON") else ()
     unchanged = [Goal(f"{name}_ratio", at_most=1.1) for name in compared]
+    allowance = Goal("cpu_history_to_allowance", at_most=1)
+    large_topics = Goal("cpu_large_topics_to_history", at_most=1.2)
     return [
+        Benchmark(
+            "history backups",
+            partial(backups, revisions=3003, topic_records=5_000_000),
+            [allowance, large_topics],
+        ),
+        Benchmark("tenfold history backups", partial(backups, revisions=30_030), [allowance]),
         Benchmark("history rebuilds", partial(rebuilds, revisions=1000), unchanged),
         Benchmark("tenfold history rebuilds", partial(rebuilds, revisions=10_000), unchanged),
         Benchmark("history tenth", partial(commands, revisions=1000)),

@@ -145,11 +145,12 @@ class Store:
 
 
 def _write_segment(folder, partition, base, records):
-    frames, slots, crc = [], b"", 0
+    frames, slots, crc = [], bytearray(), 0
     for second, run in groupby(records, lambda record: record[0]):
         added = [frame for _, frame in run]
         encoded, crc = record_checksums.encode(added, base + len(frames), crc, second)
-        frames, slots = frames + added, slots + encoded
+        frames += added
+        slots += encoded
     (folder / layout.segment_log(partition, base)).write_bytes(b"".join(frames))
     (folder / layout.segment_checksums(partition, base)).write_bytes(slots)
     (folder / layout.segment_index(partition, base)).touch()

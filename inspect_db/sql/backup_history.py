@@ -16,6 +16,12 @@ select exists (select 1 from damage where topic = '{INTERNAL_TOPIC}')
     or not (select ready from consumer_recovery)
     or exists (select 1 from consumer_groups where doubt is not null)
 """
+#: The time is rounded up, because it is shown in whole seconds and must stay true.
+_GAPS: Final = """
+select count(*), count(not_after),
+    strftime('%Y-%m-%dT%H:%M:%S.000000000Z', substr(max(not_after), 1, 19), '+1 second')
+from history_gaps
+"""
 _FIRST_RECORD: Final = """
 select min(at) from (
     select min(written_at) as at from lifecycle_records where state <> 'deleted'
@@ -59,9 +65,7 @@ def summarize_history(connection: SqlConnection) -> HistorySummary | None:
         "select sum(outcome = 'used'), sum(outcome <> 'used'), sum(records), sum(unconfirmed) "
         "from history_backups"
     ).fetchone()
-    gaps, dated_gaps, since = connection.execute(
-        "select count(*), count(not_after), max(not_after) from history_gaps"
-    ).fetchone()
+    gaps, dated_gaps, since = connection.execute(_GAPS).fetchone()
     if dated_gaps < gaps or connection.execute(_IS_END_DOUBTFUL).fetchone()[0]:
         since = None
     elif not gaps:

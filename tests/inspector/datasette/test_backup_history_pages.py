@@ -233,7 +233,7 @@ def test_unconfirmed_commits_are_no_witness_and_give_no_pace(folder):
 
 def test_the_overview_says_what_the_history_lacks(site, folder):
     history = site.json(f"{HOME}/overview.json")["backup_history"]
-    assert history["complete_since"] == stored_time(33 * HOUR)
+    assert history["complete_since"] == stored_time(33 * HOUR + 1)  # rounded up
     assert history["latest_gaps"] == [
         {
             "not_before": stored_time(20 * HOUR),
@@ -243,7 +243,7 @@ def test_the_overview_says_what_the_history_lacks(site, folder):
         }
     ]
     text = read_text(site.page(HOME))
-    assert "The history of groups is complete since 9 Sep 2026, 17:00:00" in text
+    assert "The history of groups is complete since 9 Sep 2026, 17:00:01" in text
     assert text.count("A missed backup causes") == 1
     assert f"{folder / 'other'} was left out, because no record of a group is the same" in text
 

@@ -24,6 +24,7 @@ from inspect_db.load import BuildError, BuildOptions
 from inspect_db.load.backup_history import reading
 from inspect_db.load.watch import watch
 from inspect_db.schema import schema_objects
+from inspect_db.sql.backup_history import summarize_history
 
 INTERNAL = layout.INTERNAL_TOPIC
 COMMITS = "select group_name, epoch, committed_offset, unconfirmed from offset_revisions"
@@ -225,6 +226,9 @@ def test_a_missed_night_leaves_a_gap_and_unconfirmed_commits(site):
     ]
     assert site.rows("select commits from group_lives where group_name = 'billing'") == [(21,)]
     assert site.rows("select sum(records), sum(unconfirmed) from history_gaps") == [(15, 6)]
+    ((gap_end,),) = site.rows("select max(not_after) from history_gaps")
+    with closing(sqlite3.connect(site.database)) as connection:
+        assert summarize_history(connection).complete_since[:19] > gap_end
     ((moment,),) = site.rows("select committed_at from snapshots where revision = 4")
     with inspect_db.open(site.database) as database:
         (row,) = database.query("offsets_at", moment=moment, group="billing").dicts()

@@ -523,7 +523,7 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     inspector = Inspector(month, capsys)
     early_losses = {("audit", 3, "group_deleted"), ("search", 3, "topic_recreated")}
 
-    # A loss has the cause "topic_recreated" only while the new log is shorter than the old one.
+    # With a single group, only a new log that is shorter than the old one shows a recreation.
     month.storage.publish("clicks", 0, [Record(payload=b"x")] * 1000)
 
     # The first segments roll on day 7, and are compacted on day 9. One missed run loses nothing.

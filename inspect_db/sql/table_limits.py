@@ -380,7 +380,7 @@ _MISSING_ENDS_OF_EPOCHS: Final = Limit(
     "backups have a gap at that time. See the table history_gaps.",
     needs_backups=True,
 )
-#: A run has no time of its end, so only its beginning can put it outside a span.
+#: A run has no time of its end, but none is later than the last gap.
 _UNCONFIRMED_RECORDS: Final = Limit(
     tables=(*_MISSING_ENDS_OF_EPOCHS.tables, "lifecycle_records"),
     queries=(*_MISSING_ENDS_OF_EPOCHS.queries, "never_received"),
@@ -394,6 +394,7 @@ _UNCONFIRMED_RECORDS: Final = Limit(
     )
     where (:group is null or group_name = :group) and (:topic is null or topic = :topic)
       and coalesce(:until >= at, true) and coalesce(:kind not in ('transaction', 'abort'), true)
+      and exists (select 1 from "{0}".history_gaps where coalesce(not_after >= :since, true))
     group by group_name
     order by group_name
     """,

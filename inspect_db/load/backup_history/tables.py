@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, groupby, islice
 from typing import Final
@@ -82,51 +82,48 @@ def load_records(writer: Writer, matches: Sequence[Match]) -> AddedRecords:
 
 
 @dataclass(slots=True)
-class _Gap:
-    """Records that are ``missing`` or ``unconfirmed``, between two times that may be unknown."""
+class _Span:
+    """A number of records between two times, each of which may be unknown."""
 
     since: int | None
     until: int | None
-    missing: int
-    unconfirmed: int
+    records: int
 
 
 def load_gaps(writer: Writer, log: KnownLog) -> None:
-    """Write the spans of time in which some partition lacks records."""
-    gaps = [gap for pieces in log.pieces.values() for gap in _find_gaps(pieces)]
-    merged: list[_Gap] = []
-    for gap in sorted(gaps, key=lambda it: it.since or 0):
+    """Write the spans of time in which some partition has missing or unconfirmed records."""
+    for column, find in (("records", _find_missing), ("unconfirmed", _find_unconfirmed)):
+        spans = _merge_spans(span for pieces in log.pieces.values() for span in find(pieces))
+        counts = {"records": 0, "unconfirmed": 0}
+        writer.insert(
+            "history_gaps",
+            (
+                {"not_before": it.since, "not_after": it.until, **counts, column: it.records}
+                for it in spans
+            ),
+        )
+
+
+def _merge_spans(spans: Iterable[_Span]) -> list[_Span]:
+    merged: list[_Span] = []
+    for span in sorted(spans, key=lambda it: it.since or 0):
         last = merged[-1] if merged else None
-        if last is None or (last.until is not None and (gap.since or 0) > last.until):
-            merged.append(gap)
-            continue
-        last.until = last.until and gap.until and max(last.until, gap.until)
-        last.missing += gap.missing
-        last.unconfirmed += gap.unconfirmed
-    writer.insert(
-        "history_gaps",
-        (
-            {
-                "not_before": gap.since,
-                "not_after": gap.until,
-                "records": gap.missing,
-                "unconfirmed": gap.unconfirmed,
-            }
-            for gap in merged
-        ),
-    )
+        if last is None or (last.until is not None and (span.since or 0) > last.until):
+            merged.append(span)
+        else:
+            last.until = last.until and span.until and max(last.until, span.until)
+            last.records += span.records
+    return merged
 
 
-def _find_gaps(pieces: Sequence[Piece]) -> Iterator[_Gap]:
-    """Find the offsets of one partition that no confirmed record has.
+def _find_missing(pieces: Sequence[Piece]) -> Iterator[_Span]:
+    """Find the offsets of one partition that no record has.
 
-    The records that compaction leaves would split a segment into thousands of gaps, so each
+    The records that compaction leaves would split a segment into thousands of spans, so each
     segment has at most one.
     """
-    confirmed = [piece for piece in pieces if piece.is_confirmed]
-    offsets = merge_offsets(piece.offsets for piece in confirmed)
-    doubtful = merge_offsets(piece.offsets for piece in pieces if not piece.is_confirmed)
-    # The first offset that could follow the record before each one.
+    offsets = merge_offsets(piece.offsets for piece in pieces)
+    # For each record, the offset that would directly follow the previous one.
     expected = np.concatenate([np.zeros(1, np.uint64), offsets + np.uint64(1)])[:-1]
     after_holes = np.flatnonzero(offsets > expected)
     bases = np.array(sorted(piece.segment.ref.base for piece in pieces), np.uint64)
@@ -134,16 +131,23 @@ def _find_gaps(pieces: Sequence[Piece]) -> Iterator[_Gap]:
     for _, group in groupby(zip(segments.tolist(), after_holes, strict=True), lambda it: it[0]):
         indexes = [index for _, index in group]
         first, last = indexes[0], indexes[-1]
-        bounds = np.searchsorted(doubtful, [expected[first], offsets[last]])
-        unconfirmed = int(bounds[1] - bounds[0])
-        yield _Gap(
-            since=_read_time(confirmed, offsets[first - 1 : first]) if first else None,
-            until=_read_time(confirmed, offsets[last : last + 1]),
-            missing=int((offsets[indexes] - expected[indexes]).sum()) - unconfirmed,
-            unconfirmed=unconfirmed,
+        yield _Span(
+            since=_read_time(pieces, offsets[first - 1 : first]) if first else None,
+            until=_read_time(pieces, offsets[last : last + 1]),
+            records=int((offsets[indexes] - expected[indexes]).sum()),
+        )
+
+
+def _find_unconfirmed(pieces: Sequence[Piece]) -> Iterator[_Span]:
+    """A span lasts until the next record, because others may have replaced abandoned ones."""
+    for piece in (it for it in pieces if not it.is_confirmed):
+        last = piece.offsets[-1]
+        following = merge_offsets(it.offsets[it.offsets > last][:1] for it in pieces)[:1]
+        yield _Span(
+            _read_time(pieces, piece.offsets[:1]), _read_time(pieces, following), len(piece.offsets)
         )
 
 
 def _read_time(pieces: Sequence[Piece], offset: Offsets) -> int | None:
-    piece = next(it for it in pieces if mark_shared(offset, it.offsets).any())
-    return piece.segment.read_time(int(offset[0]))
+    piece = next((it for it in pieces if mark_shared(offset, it.offsets).any()), None)
+    return None if piece is None else piece.segment.read_time(int(offset[0]))

@@ -34,7 +34,7 @@ def describe_history(connection: SqlConnection) -> JsonObject | None:
         "latest_gaps": fetch_all(
             connection,
             "select not_before, not_after, records, unconfirmed from history_gaps "
-            f"order by not_after desc nulls first limit {_MAX_GAPS}",
+            f"order by not_after desc nulls first, unconfirmed limit {_MAX_GAPS}",
         ),
         "gaps_after_a_backup": fetch_int(connection, _GAPS_AFTER_A_BACKUP),
         "left_out_backups": fetch_all(

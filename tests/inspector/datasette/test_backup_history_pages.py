@@ -234,13 +234,10 @@ def test_unconfirmed_commits_are_no_witness_and_give_no_pace(folder):
 def test_the_overview_says_what_the_history_lacks(site, folder):
     history = site.json(f"{HOME}/overview.json")["backup_history"]
     assert history["complete_since"] == stored_time(33 * HOUR + 1)  # rounded up
+    end = {"not_after": stored_time(33 * HOUR)}
     assert history["latest_gaps"] == [
-        {
-            "not_before": stored_time(20 * HOUR),
-            "not_after": stored_time(33 * HOUR),
-            "records": 6,
-            "unconfirmed": 18,
-        }
+        {"not_before": stored_time(29 * HOUR), **end, "records": 6, "unconfirmed": 0},
+        {"not_before": stored_time(21 * HOUR), **end, "records": 0, "unconfirmed": 18},
     ]
     text = read_text(site.page(HOME))
     assert "The history of groups is complete since 9 Sep 2026, 17:00:01" in text

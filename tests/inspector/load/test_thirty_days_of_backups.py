@@ -439,7 +439,7 @@ class Report:
         (since,) = re.findall(r"The history is complete since (\S+)Z", self.printed)
         missing = self.entries - self.confirmed
         assert {it for it in missing if it.at >= since} == set()
-        assert {it for it in missing if not any(a < it.at < b for a, b, _ in self.gaps)} == set()
+        assert {it for it in missing if not any(a <= it.at < b for a, b, _ in self.gaps)} == set()
         assert sum(count for _, _, count in self.gaps) == len(missing)
 
     def check_losses(self):

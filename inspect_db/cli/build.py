@@ -14,6 +14,7 @@ from cursus.console.name_lists import join_with_and
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import (
     as_of_option,
+    check_history_has_one_source,
     config_option,
     evidence_argument,
     history_option,
@@ -97,6 +98,7 @@ def command(
     from inspect_db.schema.coverage import coverage_of
     from inspect_db.sql.backup_history import summarize_history
 
+    check_history_has_one_source(history, log_dir)
     options = BuildOptions(
         as_of,
         records=records,

@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from inspect_db.cli.options import PATH, check_history_applies, history_option
+from inspect_db.cli.options import (
+    PATH,
+    check_history_applies,
+    check_history_has_one_source,
+    history_option,
+)
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
 
@@ -93,6 +98,7 @@ def command(
     """
     if not (base_url.startswith("/") and base_url.endswith("/")):
         raise click.UsageError("--base-url must begin and end with /")
+    check_history_has_one_source(history, database)
     check_history_applies(history, database[0])
     from inspect_db.datasette import server
 

@@ -29,6 +29,7 @@ from inspect_db.db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
 from inspect_db.load.backup_history.backups import list_backups
 from inspect_db.load.tables.files import change_stamp
+from inspect_db.sql.backup_history import summarize_history
 from inspect_db.values import from_name
 
 #: Maximum number of findings or topics to list. The others are only counted.
@@ -132,6 +133,9 @@ def watch(
                 if state is None:
                     count = sum(after.records.values())
                     print_line(f"verdict: {after.verdict}; {format_quantity(count, 'record')}")
+                    with closing(open_database(database)) as connection:
+                        if history := summarize_history(connection):
+                            print_line(history.describe())
                 else:
                     for line in describe_changes(state, after):
                         print_line(line)

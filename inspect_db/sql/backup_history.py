@@ -51,6 +51,7 @@ class HistorySummary:
             f"Added {format_quantity(self.records, 'record')} of {INTERNAL_TOPIC} from "
             f"{format_quantity(self.used, 'backup')}."
         )
+        added = added if self.used else "No backup could be used."
         if self.complete_since is None:
             return f"{added} The files do not prove that any part of the history is complete."
         earlier = "; the table history_gaps shows what is missing before" if self.gaps else ""

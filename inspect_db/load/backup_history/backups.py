@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
+from cursus import layout
 from cursus.evidence.fs.files import names_in
 from cursus.formats.recovery.series_names import STATE_NAME, parse_name, parse_old_series_name
 from inspect_db import sources
@@ -67,11 +68,15 @@ def _expand_path(user_path: str) -> list[Backup]:
         members = list(_list_series(path))
         if members or os.path.lexists(os.path.join(path, STATE_NAME)):
             return members
+        if not os.path.lexists(os.path.join(path, layout.INTERNAL_TOPIC)):
+            children = (os.path.join(path, name) for name in names_in(path))
+            if archives := list(filter(sources.find_enclosing_archive, children)):
+                return [backup for archive in archives for backup in _expand_path(archive)]
     modified = int(os.stat(path).st_mtime)
+    if not os.path.isdir(path) or not names_in(path):
+        raise Failure(f"{path} is neither a series of backups, nor a backup or an archive")
     with sources.open_source(path) as source:
         source.require_whole_directory()
-        if os.path.isdir(path) and not names_in(path):
-            raise Failure(f"{path} is empty. Name a series of backups, a backup or an archive")
     return [Backup(path, modified)]
 
 

@@ -13,7 +13,7 @@ from inspect_db.values import from_name
 def list_history_notes(connection: SqlConnection) -> Iterator[str]:
     """Yield the warnings of a build with ``--history``. Backups with one reason share a warning."""
     rows = connection.execute(
-        "select backup, reason, unconfirmed from history_backups order by backup"
+        "select backup, reason, unconfirmed from history_backups order by last_record_at, backup"
     ).fetchall()
     if not rows:
         yield "warning: --history has added nothing, because the series has no backup."

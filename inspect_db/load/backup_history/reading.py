@@ -140,7 +140,9 @@ class BackupReader(ExitStack):
         try:
             stamp, scan = self._scan_if_changed(path)
         except (Failure, LogDirectoryError, OSError) as error:
-            return Copy(path, [], problem=Unusable("unreadable", f"it cannot be read: {error}"))
+            # Without the path, backups with the same problem can share a warning.
+            reason = getattr(error, "strerror", None) or str(error).removeprefix(f"{path}: ")
+            return Copy(path, [], problem=Unusable("unreadable", f"it cannot be read ({reason})"))
         self._connection.execute(
             "replace into _backup_scans values (?, ?)", (stamp, msgspec.msgpack.encode(scan))
         )

@@ -226,6 +226,7 @@ def test_a_missed_night_leaves_a_gap_and_unconfirmed_commits(site):
     ]
     assert site.rows("select commits from group_lives where group_name = 'billing'") == [(21,)]
     assert site.rows("select sum(records), sum(unconfirmed) from history_gaps") == [(15, 6)]
+    assert site.rows("select * from history_gaps where records > 0 and unconfirmed > 0") == []
     ((gap_end,),) = site.rows("select max(not_after) from history_gaps")
     with closing(sqlite3.connect(site.database)) as connection:
         assert summarize_history(connection).complete_since[:19] > gap_end
@@ -233,6 +234,7 @@ def test_a_missed_night_leaves_a_gap_and_unconfirmed_commits(site):
     with inspect_db.open(site.database) as database:
         (row,) = database.query("offsets_at", moment=moment, group="billing").dicts()
         notes = database.query("offset_losses", group="billing").notes
+        assert not database.query("offsets_at", moment="2100-01-01", group="billing").notes
         steps = database.query("forward_steps", group="billing", min_step=2).dicts()
     assert (row["committed_offset"], row["backup"], row["unconfirmed"]) == (
         4,
@@ -260,6 +262,18 @@ def test_a_gap_at_the_end_of_an_epoch_gives_no_bound_for_its_loss(tmp_path):
         }
     assert 'the last commits before a deletion of group "billing" may be' in told["billing"]
     assert told["idle-1"] == "()"
+
+
+def test_a_gap_is_apart_from_the_unconfirmed_commits_before_it(tmp_path):
+    site = Site(tmp_path)
+    site.act(("billing", "register"), ("billing", [1, 2, 3]))
+    site.back_up(1)
+    site.act(("billing", [4, 5, 6]), compact=True)
+    site.build()
+    first, third, sixth = (
+        it for (it,) in site.rows("select committed_at from snapshots where revision in (1, 3, 6)")
+    )
+    assert site.rows("select * from history_gaps") == [(first, sixth, 0, 3), (third, sixth, 2, 0)]
 
 
 def replace_with_night_3(site):
@@ -368,14 +382,15 @@ def test_a_damaged_backup_is_named_and_left_out(site, damage, number):
 
 
 def test_archives_and_earlier_series_serve_too_and_a_broken_archive_is_named(site, decoded):
-    archive, broken = site.folder / "night.tar.gz", site.folder / "broken.tar.gz"
+    (archives := site.folder / "archives").mkdir()
+    archive, broken = archives / "night.tar.gz", site.folder / "broken.tar.gz"
     with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
         tar.add(site.night(3), "monday", filter=lambda it: None if "index" in it.name else it)
     broken.write_bytes(archive.read_bytes()[:-200])
     shutil.rmtree(site.night(3))
     (earlier := site.series / f"series-{site.night(3).name}").mkdir()
     site.night(2).rename(earlier / site.night(2).name)
-    paths = [site.series, archive, broken, site.night(1)]
+    paths = [site.series, archives, broken, site.night(1)]
     (warning,) = site.build(paths).notes
     assert f"left out {broken}" in warning
     assert site.rows(COMMITS) == ALL_COMMITS
@@ -465,6 +480,7 @@ def test_watch_takes_up_a_new_backup_and_warns_once(site):
     with pytest.raises(IndexError):
         watch(str(site.log_dir), str(site.database), options, lines.append, wait)
     assert sum("has left out" in line for line in lines) == 1
+    assert sum("The history is complete since" in line for line in lines) == 1
 
 
 def test_query_builds_with_history_but_adds_none_to_a_database(site, capsys):
@@ -475,6 +491,13 @@ def test_query_builds_with_history_but_adds_none_to_a_database(site, capsys):
     for command, rest in (("query", words), ("shell", words[:2]), ("serve", words[:2])):
         assert run([command, str(site.database), *rest]) == 2
         assert "is a database already" in " ".join(capsys.readouterr().err.split())
+
+
+def test_a_pattern_that_the_shell_has_expanded_gets_a_hint(site, capsys):
+    pattern = ["--history", *map(str, site.series.iterdir())]
+    for words in (["build", "-o", str(site.database)], ["query"], ["serve"]):
+        assert run([*words, str(site.log_dir), *pattern]) == 2
+        assert "the folder of the backups" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_path_that_is_no_backup_is_refused(site):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -12,9 +13,7 @@ from inspect_db.values import from_name
 
 def list_history_notes(connection: SqlConnection) -> Iterator[str]:
     """Yield the warnings of a build with ``--history``. Backups with one reason share a warning."""
-    rows = connection.execute(
-        "select backup, reason, unconfirmed from history_backups order by last_record_at, backup"
-    ).fetchall()
+    rows = connection.execute("select backup, reason, unconfirmed from history_backups").fetchall()
     if not rows:
         yield "warning: --history has added nothing, because the series has no backup."
     left_out = defaultdict(list)
@@ -33,6 +32,7 @@ def list_history_notes(connection: SqlConnection) -> Iterator[str]:
 
 
 def _name_backups(paths: list[str]) -> str:
+    paths = sorted(paths, key=os.path.basename)  # in a series, the name is the time
     if len(paths) <= 2:
         return " and ".join(paths)
     return f"{len(paths)} backups, from {paths[0]} to {paths[-1]} (see the table history_backups)"

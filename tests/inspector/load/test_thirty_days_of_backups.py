@@ -431,7 +431,8 @@ class Report:
                 assert records
                 assert records - self.confirmed - self.marked == set(), backup
         for outcome in set(self.outcomes.values()) - {"used"}:
-            names = sorted(it for it, its in self.outcomes.items() if its == outcome)
+            names = [it for it, its in self.outcomes.items() if its == outcome]
+            names.sort(key=lambda path: path.rpartition("/")[2])
             warnings = re.findall("has left out (.*?) The reason", self.printed)
             assert any(names[0] in it and names[-1] in it for it in warnings), self.printed
 

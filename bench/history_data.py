@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from cursus import layout
-from cursus.backup.series.names import format_time
 from cursus.backup.staging import back_up
 from cursus.formats import record, timestamps
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import REGISTRATION, group_key, offset_key, partition_of
 from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.recovery.series_names import format_time
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import real_file_system
 from cursus.storage.log_settings import LogSettings

@@ -250,9 +250,10 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.refilled_gaps = list(_list_refilled_gaps(log))
     if loss.refilled_gaps:
         loss.offsets_in_backups = _find_offsets_in_backups(directory, log.key)
-    # Of the records from backups, a restore does not send the blocked events.
+    # A backup also supplies records that a restore does not send, such as aborted ones.
+    unsent = sorted({*loss.blocked_events, *loss.untrusted_offsets})
     loss.restored_backup_records = loss.backup_records - sum(
-        bisect_right(loss.blocked_events, item.last) - bisect_left(loss.blocked_events, item.first)
+        bisect_right(unsent, item.last) - bisect_left(unsent, item.first)
         for item in salvaged.filled
     )
     loss.end = log.end

@@ -175,3 +175,9 @@ def test_a_salvage_goes_on_if_the_journals_commits_fit_an_unreadable_segment():
 def test_the_steps_keep_the_deleted_records_of_a_recreated_topic_out():
     counts, broken = advice.run([846971])
     assert (counts["backups passed without a recreated topic"], broken) == (1, [])
+
+
+@pytest.mark.full_size
+def test_undecided_records_from_a_backup_do_not_count_as_recoverable():
+    """Seed 7238 fills a log up to a group's offset, which is before some commit markers."""
+    assert advice.run([7238], checksums=True)[1] == []

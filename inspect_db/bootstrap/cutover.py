@@ -138,22 +138,27 @@ def recover_command(
     fill_from: Sequence[str] = (),
     config: str | None = None,
     expect: str | None = None,
+    same_topics: Sequence[str] = (),
 ) -> str:
     """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
-    options = format_input_options(fill_from, config, expect)
+    options = format_input_options(fill_from, config, expect, same_topics)
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
 def format_input_options(
-    fill_from: Sequence[str], config: str | None, expect: str | None = None
+    fill_from: Sequence[str],
+    config: str | None,
+    expect: str | None = None,
+    same_topics: Sequence[str] = (),
 ) -> str:
-    """Return the options that pass these files to a command, each after a space."""
+    """Return the options that pass these files and topics to a command, each after a space."""
     path_options = [
         ("--config", config),
         ("--expect", expect),
         *(("--fill-from", path) for path in fill_from),
     ]
-    return "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
+    files = "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
+    return files + "".join(f" --same-topic={quote(topic)}" for topic in same_topics)
 
 
 def replace_command(

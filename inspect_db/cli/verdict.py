@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     multiple=True,
     help="Use this backup or archive in the recovery steps. Can be repeated.",
 )
+@options.same_topic_option
 @click.option(
     "--strict", is_flag=True, help="Exit with 4 instead of 0 or 3 if data may be missing."
 )
@@ -44,6 +45,7 @@ def command(
     as_json: bool,
     everything: bool,
     fill_from: tuple[str, ...],
+    same_topics: tuple[str, ...],
     strict: bool,
     config: StartupConfig,
     as_of: int,
@@ -90,6 +92,7 @@ def command(
             settings=meta.get(options.SETTINGS),
             fill_from=fill_from,
             config_file=meta.get(options.CONFIG_FILE),
+            same_topics=same_topics,
         )
     if as_json:
         write_json(verdict.verdict_json(result))

@@ -262,12 +262,11 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
 
 
 def _list_refilled_gaps(log: Log) -> Iterator[tuple[int, FilledRange]]:
-    """Omit a gap before the first segment, where a consumer gets an error instead of skipping."""
+    """By default, a consumer also skips a gap before the first segment."""
     for gap in log.gaps_between_segments:
-        if gap.first >= log.own_segments[0].ref.base:
-            for part in log.filled_ranges:
-                if gap.first <= part.first <= gap.last:
-                    yield gap.last + 1, part
+        for part in log.filled_ranges:
+            if gap.first <= part.first <= gap.last:
+                yield gap.last + 1, part
 
 
 def _find_offsets_in_backups(directory: DirectorySalvage, key: PartitionKey) -> dict[str, int]:

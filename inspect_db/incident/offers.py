@@ -71,9 +71,8 @@ _ADVICE: Final = {
 }
 _KINDS_SENT_BY_HAND: Final = frozenset({"truncated", "other_history", "more_records"})
 _ADVICE_FOR_PRECEDING: Final = (
-    "They end before the directory's log begins, so they may be from a deleted topic of this name, "
-    "and a recovery does not use them. If you send them, they follow the newer records, and "
-    f"consumers reprocess them. Send only those that you need, with {_SEND}:"
+    "If you send them, they follow the newer records, and consumers reprocess them. "
+    f"Send only those that you need, with {_SEND}:"
 )
 
 
@@ -397,6 +396,14 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
             "its key. Stop its applications, save its current records with "
             "`cursus consume --jsonl`, and send those again last."
         )
+    if item.precedes_log:
+        yield (
+            "They end before the directory's log begins, so they may be from a deleted topic of "
+            "this name, and a recovery does not use them."
+        )
+    if item.needs_confirmation:
+        options = f"--same-topic={item.topic}{'' if context.config else ' and --config'}"
+        yield f"If it was not deleted, pass {options}, which may allow a recovery."
     if item.may_have_expired:
         hint = " (pass --config to check that, which may allow a recovery)"
         yield f"Retention may have removed them{'' if context.config else hint}."

@@ -111,10 +111,12 @@ def check_and_assess(
     settings: Mapping[str, Any] | None = None,
     fill_from: Sequence[str] = (),
     config_file: str | None = None,
+    same_topics: Sequence[str] = (),
 ) -> Judgement:
     """Run the startup check and assess its result. Raises :class:`Failure`.
 
-    ``settings`` are from the broker's ``config_file``. ``fill_from`` lists backups.
+    ``settings`` are from the broker's ``config_file``. ``fill_from`` lists backups, and
+    ``same_topics`` the topics that nobody has deleted since those backups.
     """
     # A database and the JSON reports of ``cursus-storage`` have no logs that could be assessed.
     if source.kind in {"database", "reports"}:
@@ -131,6 +133,7 @@ def check_and_assess(
             settings=settings or {},
             fill_from=fill_from,
             config_file=config_file,
+            same_topics=same_topics,
         )
 
 
@@ -142,6 +145,7 @@ def assess_plan(
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
     config_file: str | None = None,
+    same_topics: Sequence[str] = (),
 ) -> Judgement:
     """Add the assessment, the scrub and the offers to the result of a startup check."""
     assessment, offers, behind_backup, scrub = assess_safely(
@@ -152,6 +156,7 @@ def assess_plan(
         fill_from,
         config_file,
         is_from_archive=evidence.location.is_copy,
+        same_topics=same_topics,
     )
     # Warn of groups that retention has overtaken, unless other advice covers lost records.
     if not (assessment.impact or offers):
@@ -219,6 +224,7 @@ def assess_safely(
     config_file: str | None = None,
     *,
     is_from_archive: bool = False,
+    same_topics: Sequence[str] = (),
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
     """Return the assessment, the optional steps, whether a backup has more data, and the scrub.
 
@@ -227,6 +233,7 @@ def assess_safely(
     try:
         if not (
             fill_from
+            or same_topics
             or causes.find_incidents(plan, renames=())
             or conflicts.find_conflict_copies(evidence)
             or (plan.in_use and list_deleted_files(plan.log_dir))
@@ -237,7 +244,12 @@ def assess_safely(
         from inspect_db.incident.way_out import CommandContext
 
         context = CommandContext(
-            plan.log_dir, settings, fill_from, is_from_archive=is_from_archive, config=config_file
+            plan.log_dir,
+            settings,
+            fill_from,
+            is_from_archive=is_from_archive,
+            config=config_file,
+            same_topics=same_topics,
         )
         with stage("computing the impact"):
             result = assess(evidence, plan, config, context)

@@ -50,7 +50,8 @@ from inspect_db.salvage.orphans import Orphan
 class CommandContext:
     """The paths and settings that appear in the printed commands.
 
-    ``settings`` are from the configuration file ``config``. ``fill_from`` lists the user's backups.
+    ``settings`` are from the configuration file ``config``. ``fill_from`` lists the user's backups,
+    and ``same_topics`` the topics that the user has confirmed to be the same in them.
     """
 
     log_dir: str
@@ -59,6 +60,7 @@ class CommandContext:
     #: The directory was unpacked from an archive, so no command can change it.
     is_from_archive: bool = False
     config: str | None = None
+    same_topics: Sequence[str] = ()
 
     @property
     def broker_option(self) -> str:
@@ -93,10 +95,20 @@ class CommandContext:
             self.choose_new_path("recovered", output_folder.estimate_recovery(evidence))
         )
 
+    def format_input_options(self) -> str:
+        """Return the user's options for a command that reads the log directory and the backups."""
+        return cutover.format_input_options(
+            self.backup_paths, self.config, same_topics=self.same_topics
+        )
+
     def format_recover_command(self, new_dir: str) -> str:
         """Return the command that recovers the log directory with the user's options."""
         return cutover.recover_command(
-            self.log_dir, new_dir, fill_from=self.backup_paths, config=self.config
+            self.log_dir,
+            new_dir,
+            fill_from=self.backup_paths,
+            config=self.config,
+            same_topics=self.same_topics,
         )
 
     def quote_advice(self, item: Finding) -> str:
@@ -289,7 +301,7 @@ def build_save_transactions_step(
         note = f"The command {writes_file}"
     only_topic = f" --topic {quote(topic)}" if topic else ""
     # With other backups or settings, the salvage would name other transactions than the verdict.
-    options = cutover.format_input_options(context.backup_paths, context.config)
+    options = context.format_input_options()
     return PlannedStep(
         "save",
         action,

@@ -45,6 +45,8 @@ class RecoveryRequest:
     settings: Mapping[str, Any] = field(default_factory=dict)
     expect: str | None = None
     expected: Expectations | None = None
+    #: The topics that nobody has deleted since the backups, according to the operator.
+    same_topics: Sequence[str] = ()
 
     @property
     def broker_settings(self) -> dict[str, Any]:
@@ -66,6 +68,8 @@ class RecoveryRequest:
         Only the names, sizes and times of files are used.
         """
         hasher = hashlib.sha256(ascii((self.broker_settings, self.expected)).encode())
+        for topic in sorted(set(self.same_topics)):
+            hasher.update(ascii(topic).encode())
         for input_path in (self.source, *self.fill_from):
             hasher.update(ascii(os.path.realpath(input_path)).encode())
             for facts in _list_file_states(input_path):

@@ -202,6 +202,7 @@ def _salvage(
         staging.salvage,
         fill_from=request.fill_from,
         settings=request.settings,
+        same_topics=request.same_topics,
         times_dir=staging.times_dir,
     ) as (salvage_report, directory):
         application_notes = list(
@@ -401,7 +402,12 @@ def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
     new_dir = cutover.RecoveryPaths.find_unused(f"{request.paths.new_dir}-again").new_dir
     return cutover.recover_command(
-        request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
+        request.source,
+        new_dir,
+        fill_from=request.fill_from,
+        config=request.config,
+        expect=expect,
+        same_topics=request.same_topics,
     )
 
 

@@ -21,6 +21,7 @@ from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
 from inspect_db.salvage.backups.leftovers import Leftover
+from inspect_db.salvage.backups.passed_records import find_passed_records
 from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.consumers.staleness import Staleness
 from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage, LossPlace
@@ -74,6 +75,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     filled_ranges = {(item.topic, item.partition): item.filled for item in partitions}
     caveats += tuple(directory.warn_of_recreated_topics(filled_ranges.__getitem__))
     notes += caveats
+    fallback = directory.consumers.fallback_offsets.safe
     return Report(
         complete=all(item.complete for item in partitions),
         only_topic=",".join(directory.only_topics) or None,
@@ -89,7 +91,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         last_commits=tuple(commits),
         exact_groups=groups.exact if groups.doubt else (),
         groups_missing=directory.consumers.positions.missing_groups_reason,
-        fallback_positions=directory.consumers.fallback_offsets.safe,
+        fallback_positions=fallback,
         unproven_positions=directory.consumers.fallback_offsets.unproven,
         topics_committed_past_end=directory.consumers.topics_committed_past_end,
         group_differences=commit_differences,
@@ -98,6 +100,11 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         group_notes=groups.notes,
         manifest_notes=(NO_MANIFEST,) if NO_MANIFEST in directory.harmless_problems else (),
         incomplete_transactions=_list_incomplete_transactions(directory, partitions),
+        passed_records=find_passed_records(
+            (*groups.groups, *(fallback.groups if fallback else ())),
+            lambda key: filled_ranges.get(key, ()),
+            directory.backup_comparisons,
+        ),
     )
 
 

@@ -66,13 +66,21 @@ def salvage_with_report(
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
     settings: Mapping[str, Any] | None = None,
+    same_topics: Sequence[str] = (),
 ) -> Report:
     """Like :func:`salvage`, but return the whole content of ``salvage.json``.
 
     ``settings`` are from the broker's configuration file, and tell what retention has removed.
+    ``same_topics`` are topics that nobody has deleted since the backups, where no file proves it.
     """
     with salvage_and_keep_open(
-        log_dir, output, topic, fill_from=fill_from, progress=progress, settings=settings
+        log_dir,
+        output,
+        topic,
+        fill_from=fill_from,
+        progress=progress,
+        settings=settings,
+        same_topics=same_topics,
     ) as (report, _):
         return report
 
@@ -86,6 +94,7 @@ def salvage_and_keep_open(
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
     settings: Mapping[str, Any] | None = None,
+    same_topics: Sequence[str] = (),
     times_dir: Path | None = None,
 ) -> Iterator[tuple[Report, DirectorySalvage]]:
     """Write a salvage, and let the caller examine the directory without checking it again.
@@ -96,7 +105,7 @@ def salvage_and_keep_open(
         sources.open_source(log_dir) as source,
         open_and_check(source.require_files()) as checked,
         with_renames_reverted(*checked) as (evidence, plan, renames),
-        open_backups(fill_from, evidence, plan) as backups,
+        open_backups(fill_from, evidence, plan, same_topics) as backups,
     ):
         reject_interrupted_replace(source.name, plan)
         directory = DirectorySalvage(evidence, plan, backups, topic, settings).check_journal()

@@ -353,6 +353,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     #: The records of ``__consumer_offsets`` that differ from a backup.
     group_differences: tuple[Difference, ...] = ()
     incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
+    #: For each group, the topics and partitions in which it may have passed ``filled`` records
+    #: after the damage. It is ``None`` in the report of an earlier release.
+    passed_records: dict[str, tuple[tuple[str, int], ...]] | None = None
 
     @property
     def differences(self) -> tuple[Difference, ...]:

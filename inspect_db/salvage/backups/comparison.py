@@ -14,9 +14,10 @@ record::
     a b c d     w x y     other      (different from the first shared offset)
     . . c d     a b       unproven   (no shared offset)
 
-A record that differs between equal ones is usually damaged, and leaves the relation ``same``. If
-the directory has lost all records of a topic, the topic's settings and consumer groups decide
-instead.
+A record that differs between equal ones is usually damaged, and leaves the relation ``same``.
+Without a shared record, the topic's consumer groups decide, because a deletion or a truncation ends
+them all. If the directory has lost all records of a topic, its settings count too. Where no file
+decides, the operator can confirm that the topic is the same.
 
 ``ours`` always belongs to the directory, and ``theirs`` to the backup. A partition's ``key`` is
 ``(topic, partition number)``.
@@ -38,7 +39,7 @@ from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
-from cursus.replay.suspects import collect_names, find_damaged_parts
+from cursus.replay.suspects import collect_names, collect_suspects, find_damaged_parts
 from inspect_db.check.renames import is_read_from_rescued_file
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.backups.originals import check_copies
@@ -348,7 +349,7 @@ class Comparison:
         return collect_names(find_damaged_parts(select_faults(self.plan.findings), self.plan))
 
     def _compute_relation(self, topic: str) -> Relation:
-        """Decide by lifecycle epochs, then by shared records, and last by the topic's settings."""
+        """Decide by lifecycle epochs, then by shared records, and last by groups and settings."""
         ours, theirs = self.get_lifecycle_epochs(topic)
         if ours > theirs:
             return "truncated"
@@ -364,25 +365,72 @@ class Comparison:
         is_backup_empty = not any(log.record_count or log.damaged for log in logs)
         if "same" in relations or is_backup_empty or self._is_same_by_definition(topic):
             return "same"
-        return "unproven"
+        return "same" if self._has_kept_a_group(topic) or self._is_confirmed(topic) else "unproven"
+
+    def needs_confirmation(self, topic: str) -> bool:
+        """Is only the operator's word missing, that the topic is the same as in the backup?"""
+        is_unproven = self.backup.source is not None and self.find_relation(topic) == "unproven"
+        return is_unproven and self._may_be_same_topic(topic)
+
+    def _is_confirmed(self, topic: str) -> bool:
+        """The operator's word does not count against the files."""
+        return topic in self.backup.confirmed_topics and self._may_be_same_topic(topic)
+
+    def _has_kept_a_group(self, topic: str) -> bool:
+        """Does a group show that the topic was neither deleted nor truncated after the backup?
+
+        Both end every group of the topic before it can get a new record, and a group that registers
+        again gets a higher epoch. Source: docs/spec/consumer-metadata.md, section 7.5.
+        """
+        # A lost end of the groups' log would hide a deletion, and a restore a different history.
+        if self._are_groups_suspect or self._has_other_checksum_list:
+            return False
+        ours = self.plan.consumers.groups
+        return any(
+            name in ours and ours[name].epoch == epoch
+            for name, epoch in self._find_comparable_groups(topic).items()
+        )
+
+    @cached_property
+    def _are_groups_suspect(self) -> bool:
+        """Do the directory's own files show that ``__consumer_offsets`` may lack records?"""
+        suspects = collect_suspects(select_faults(self.plan.findings), self.plan)
+        return layout.INTERNAL_TOPIC in collect_names(suspects)
 
     def was_deleted_since(self, topic: str) -> bool:
         """Do the topic's groups show that it was deleted and recreated after the backup?
 
-        They do if the directory continues the backup's ``__consumer_offsets``, and shows that all
-        their registrations have ended (the group has a higher epoch). A truncation ends them too,
-        but raises the topic's lifecycle epoch, which the caller must have compared.
+        They do if all their registrations have ended (the group has a higher epoch). A truncation
+        ends them too, but raises the topic's lifecycle epoch, which the caller must have compared.
         """
-        internal, ours = layout.INTERNAL_TOPIC, self.plan.consumers
-        if topic == internal or topic not in self.plan.manifest.by_name:
-            return False
+        ours, theirs = self.plan.consumers.epochs, self._find_comparable_groups(topic)
+        return bool(theirs) and all(ours.get(name, 0) > epoch for name, epoch in theirs.items())
+
+    def _find_comparable_groups(self, topic: str) -> dict[str, int]:
+        """The epoch of each group of the topic in the backup, if the directory shows their fate."""
+        if topic == layout.INTERNAL_TOPIC or topic not in self.plan.manifest.by_name:
+            return {}
+        return self._backup_groups_by_topic.get(topic, {}) if self._continues_groups else {}
+
+    @cached_property
+    def _backup_groups_by_topic(self) -> dict[str, dict[str, int]]:
+        """A group with a pattern belongs only to the topics on which it has offsets."""
+        epochs: dict[str, dict[str, int]] = {}
+        for group in self.backup.plan.consumers.groups.values():
+            for topic in {group.topic, *group.offsets}:
+                epochs.setdefault(topic, {})[group.name] = group.epoch
+        return epochs
+
+    @cached_property
+    def _continues_groups(self) -> bool:
+        """Is the directory's ``__consumer_offsets`` that of the backup, with all later records?
+
+        One that is damaged, or was put back from an older copy, can lack the end of a group.
+        """
+        internal = layout.INTERNAL_TOPIC
         if internal in self._damaged_topics or self.find_relation(internal) != "same":
             return False
-        if any(map(self._is_longer, self.backup_partitions.get(internal, ()))):
-            return False
-        groups = self.backup.plan.consumers.groups.values()
-        readers = [group for group in groups if topic in {group.topic, *group.offsets}]
-        return bool(readers) and all(ours.epochs.get(it.name, 0) > it.epoch for it in readers)
+        return not any(map(self._is_longer, self.backup_partitions.get(internal, ())))
 
     def _list_partition_relations(self, topic: str) -> set[Relation]:
         """Return the relations that the records of the topic's partitions show."""
@@ -441,9 +489,19 @@ class Comparison:
     def _is_same_by_definition(self, topic: str) -> bool:
         """May a topic that has lost all its records to damage count as the backup's topic?
 
-        It may if both manifests declare it, the directory's manifest is up to date, and neither the
-        settings nor the groups suggest that the topic was created again. Records that a broker has
-        rescued, or added after the loss, change nothing about that.
+        Records that a broker has rescued, or added after the loss, change nothing about that.
+        """
+        logs = (item.log for key, item in self.plan.partitions.items() if key[0] == topic)
+        return (
+            topic in self._damaged_topics
+            and all(_was_emptied(log) or self._begins_with_rescued_segment(log) for log in logs)
+            and self._may_be_same_topic(topic)
+        )
+
+    def _may_be_same_topic(self, topic: str) -> bool:
+        """Do neither the settings nor the groups suggest that the topic was created again?
+
+        Both manifests must declare it, and the directory's manifest must be up to date.
         """
         plan = self.plan
         ours = plan.manifest.by_name.get(topic)
@@ -451,11 +509,6 @@ class Comparison:
         if theirs is None and may_fail_checksum(self.backup.plan.findings, layout.MANIFEST):
             theirs = ours  # the backup has lost its manifest, so its settings cannot object
         if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
-            return False
-        logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)
-        if topic not in self._damaged_topics:
-            return False
-        if not all(_was_emptied(log) or self._begins_with_rescued_segment(log) for log in logs):
             return False
         if any(item.code in codes_with(Trait.STALE_MANIFEST) for item in plan.findings):
             return False
@@ -475,14 +528,8 @@ class Comparison:
 
         A topic that is created again gets the same entry in the manifest.
         """
-        if self.shares_records(topic):
-            return False
-        if layout.INTERNAL_TOPIC in self._damaged_topics:
-            return True
-        ours = self.plan.consumers.groups
-        return not any(
-            group.topic == topic and name in ours and ours[name].epoch == group.epoch
-            for name, group in self.backup.plan.consumers.groups.items()
+        return not (
+            self.shares_records(topic) or self._has_kept_a_group(topic) or self._is_confirmed(topic)
         )
 
     def _list_registered_again(self, topic: str) -> Iterator[str]:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from cursus import layout
+from cursus.console.suggestions import suggest_name
 from cursus.evidence.misplaced import read_topic_name
 from cursus.formats import timestamps
 from cursus.replay import startup
@@ -49,6 +50,8 @@ class Backup:
     source: sources.Source | None = None
     folder: str | None = None
     topic: str | None = None
+    #: The topics that nobody has deleted since this backup, according to ``--same-topic``.
+    confirmed_topics: frozenset[str] = frozenset()
 
     @property
     def is_rotated(self) -> bool:
@@ -84,12 +87,13 @@ class Backup:
 
 @contextmanager
 def open_backups(
-    paths: Sequence[str], evidence: Evidence, plan: Plan
+    paths: Sequence[str], evidence: Evidence, plan: Plan, same_topics: Sequence[str] = ()
 ) -> Iterator[tuple[Backup, ...]]:
     """Open rotated files, the backups at ``paths``, and copied topic directories.
 
     Raises :class:`Failure`.
     """
+    confirmed = frozenset(same_topics)
     with ExitStack() as stack:
         backups = [Backup(*item) for item in stack.enter_context(with_rotated_logs(evidence, plan))]
         for path in dict.fromkeys(paths):
@@ -98,8 +102,24 @@ def open_backups(
                 open_and_check(source.require_files())
             )
             reject_interrupted_replace(source.name, backup_plan)
-            backups.append(Backup(source.name, backup_evidence, backup_plan, source))
+            backups.append(
+                Backup(
+                    source.name, backup_evidence, backup_plan, source, confirmed_topics=confirmed
+                )
+            )
+        _require_topics(same_topics, [item for item in backups if item.source])
         yield (*backups, *find_copied_topics(evidence, plan))
+
+
+def _require_topics(topics: Sequence[str], backups: Sequence[Backup]) -> None:
+    """Raise :class:`Failure` for a mistyped topic, whose records would otherwise stay behind."""
+    known = {topic for backup in backups for topic, _ in backup.plan.partitions}
+    for topic in topics:
+        if topic not in known:
+            raise Failure(
+                f'--same-topic names "{topic}", but no backup in --fill-from has that topic'
+                + suggest_name(topic, known)
+            )
 
 
 def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:

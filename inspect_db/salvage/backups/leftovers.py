@@ -56,6 +56,8 @@ class Leftover:
     may_have_expired: bool = False
     #: The logs share no record, because those of the directory begin after the end of the backup's.
     precedes_log: bool = False
+    #: A salvage would treat them as earlier records of the same log, if the operator confirmed it.
+    needs_confirmation: bool = False
 
     def __str__(self) -> str:
         return f"{self.backup.label} has {self.text}"
@@ -127,6 +129,7 @@ def describe_topic(
             records=count,
             may_have_expired=may_have_expired and relation == "same",
             precedes_log=precedes_log,
+            needs_confirmation=precedes_log and comparison.needs_confirmation(topic),
         )
 
 

@@ -2,7 +2,8 @@
 
 A transaction commits the offsets of all records that the program has received, and an abort takes
 them all back. So a correct program reads again after each transaction. One that goes on with its
-old batch commits results without their offsets.
+old batch commits results without their offsets. Nor does a correct program have two transactions
+open with one consumer, because each of them would commit or take back the batch of the other.
 
 The offsets in a commit cannot show this, because a trailing marker supplies one without any record.
 The consumer therefore tells its :class:`BatchWatch` whether the program has received records.
@@ -41,6 +42,15 @@ _NOT_COMMITTED: Final = (
     "group %s: commit() after an abort does not commit the batch, because the abort has taken it "
     f"back, and it is delivered again. Leave out commit(). {_HOW_TO_SKIP}"
 )
+_EMPTY: Final = (
+    "group %s: the empty transaction %s after an abort does not commit the batch, because the "
+    f"abort has taken it back, and it is delivered again. {_HOW_TO_SKIP}"
+)
+_OVERLAP: Final = (
+    "group %s: transaction %s has begun while transaction %s with the same consumer is still open. "
+    "Each commit or abort covers the batches of both, so results can be lost or stored twice. "
+    f"{_OTHER_CAUSES}"
+)
 _NOT_SKIPPED: Final = (
     "group %s: commit(offsets) after an abort has moved the group, but this consumer still "
     f"delivers the batch again. Leave out commit(). {_HOW_TO_SKIP}"
@@ -61,6 +71,8 @@ class BatchWatch:
         #: The topics that transactions have written since the program received that batch.
         self._topics: set[str] = set()
         self._waiting_reads = 0
+        #: The transactional ID of each open transaction, by the ``id()`` of its object.
+        self._open_transactions: dict[int, str] = {}
         self._logged: set[str] = set()
 
     @contextmanager
@@ -75,6 +87,16 @@ class BatchWatch:
             self._waiting_reads -= 1
             self._outcome = None
 
+    def note_begin(self, transaction: object, name: str) -> None:
+        """Check a transaction that begins."""
+        if self._open_transactions:
+            self._warn(_OVERLAP, name, next(iter(self._open_transactions.values())))
+        self._open_transactions[id(transaction)] = name
+
+    def note_end(self, transaction: object) -> None:
+        """Note that the program is done with a transaction, even if its outcome is unknown."""
+        self._open_transactions.pop(id(transaction), None)
+
     def note_abort(self) -> None:
         """Note that the consumer is about to take back the uncommitted records."""
         if self._has_batch():
@@ -84,8 +106,8 @@ class BatchWatch:
         """Check a transaction that has committed records to ``topics``."""
         if self._has_batch():
             self._outcome, self._topics = "committed", topics
-        elif topics and self._outcome == "aborted":
-            self._warn(_RETRIED, name)
+        elif self._outcome == "aborted":
+            self._warn(_RETRIED if topics else _EMPTY, name)
         elif topics and self._outcome == "committed" and not self._waiting_reads:
             # A single transaction for other topics, such as a status report, is different work.
             if not self._topics or topics & self._topics:

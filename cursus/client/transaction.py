@@ -133,7 +133,8 @@ class Transaction:
     With a ``consumer``, the commit includes the offsets of all records that the application has
     received from this consumer. If the transaction does not commit, the consumer delivers these
     records again. So use one transaction for each batch, and read again after an abort instead of
-    retrying with the same records. The logger ``cursus.client`` warns of both mistakes.
+    retrying with the same records. Threads or tasks need a consumer each. The logger
+    ``cursus.client`` warns of these mistakes.
 
     ``state`` is ``new``, ``open``, ``committed``, ``aborted``, or ``unknown`` after a commit
     without a response. The client keeps all records in memory until the transaction ends.
@@ -160,6 +161,8 @@ class Transaction:
         self._progress: Progress | None = None
         #: A program's own implementation of :class:`TransactionalConsumer` has none.
         self._batch_watch: BatchWatch | None = getattr(consumer, "_batch_watch", None)
+        #: Does the program keep track of its offsets itself, with :meth:`send_offsets`?
+        self._has_own_offsets = False
         self._lock = asyncio.Lock()
         self._lazy_connection: LazyConnection | None = None
         self._steps: list[_Step] = []
@@ -251,6 +254,8 @@ class Transaction:
             self._require_state("new")
             attempts = Attempts(self._client, timeout)
             try:
+                if self._batch_watch is not None:
+                    self._batch_watch.note_begin(self, self._id_name)
                 if not self.producer_id:
                     self.producer_id, self.epoch = await self._request_new_epoch(attempts)
                 self.state = "open"
@@ -341,7 +346,7 @@ class Transaction:
         """
         async with self._lock_for_step():
             self._add_offsets(Progress(topic, group, member, generation, offsets))
-            self._batch_watch = None  # the program keeps track of its offsets itself
+            self._has_own_offsets = True
             await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
     def _add_offsets(self, progress: Progress) -> None:
@@ -436,6 +441,8 @@ class Transaction:
             except BaseException:
                 if self.state == "open":
                     await self._abort_quietly()
+                elif self._batch_watch is not None:  # the program may go on without a close
+                    self._batch_watch.note_end(self)
                 raise
 
     async def _prepare(self, attempts: Attempts) -> None:
@@ -548,17 +555,20 @@ class Transaction:
             self._client.spare.append(self._lazy_connection)
             self._lazy_connection = None
             self._client.leave(self)
+        if self._batch_watch is not None:
+            self._batch_watch.note_end(self)
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
         topics = {step.fields["topic"] for step in steps if step.command == Command.TXN_PUBLISH}
+        watch = None if self._has_own_offsets else self._batch_watch
         if state == "committed" and self._progress is not None:
-            if self._batch_watch is not None:
-                self._batch_watch.note_transaction(self._id_name, topics)
+            if watch is not None:
+                watch.note_transaction(self._id_name, topics)
             consumer.advance(self._progress)
         else:
-            if self._batch_watch is not None and topics:
-                self._batch_watch.note_lost_results(self._id_name)
+            if watch is not None and topics:
+                watch.note_lost_results(self._id_name)
             # If the broker has committed after all, the next transaction finds the new offsets.
             await consumer.rewind()
 
@@ -604,7 +614,10 @@ class Transaction:
         reason = _get_reason(error)
         fenced = error.code in {"producer_fenced", "stale_producer_epoch"}
         if fenced or reasons.PRODUCER_FENCED in reason:
-            text = f"another producer or an operator has taken over the ID {self._id_name}"
+            text = (
+                f"another producer or an operator has taken over the ID {self._id_name}, or a "
+                "concurrent task or thread of this client has (give each its own ID)"
+            )
             return convert_error(error, Fenced, text)
         if reasons.is_invalid(reason):
             return convert_error(error, InvalidRequest)

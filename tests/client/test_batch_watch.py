@@ -4,11 +4,12 @@ import asyncio
 import time
 import uuid
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
-from client.help import run
+from client.help import Proxy, run
 from cursus import client as aio
 from cursus.client.sync import Client, Consumer
 from cursus.testing import Broker
@@ -18,6 +19,7 @@ BALANCES = {b"ann": 101, b"bob": 1010}
 RETRIED = "drop the batch and read from the consumer again"
 SPLIT = "Use one transaction for each batch"
 SKIP = "catch the record's error inside"
+SHARED = "is still open"
 
 
 @pytest.fixture(scope="module")
@@ -110,6 +112,71 @@ def test_a_commit_after_an_abort_and_then_its_advice(bank, offsets):
     with bank.open():
         bank.finish()
     bank.check({b"ann": 101, b"bob": 1000}, SKIP)
+
+
+def test_an_empty_transaction_after_an_abort_and_then_its_advice(bank):
+    with bank.open() as source:
+        for _ in range(2):
+            bank.book(source.get_many(max_records=2), abort=True)
+            bank.book([])
+        bank.book(record for record in source.get_many() if record.value != b"10")
+    bank.check({b"ann": 101, b"bob": 1000}, SKIP)
+
+
+@pytest.mark.parametrize("same_id", [False, True])
+def test_threads_whose_transactions_overlap_get_one_warning(bank, client, same_id):
+    other_id = bank.name if same_id else f"{bank.name}-2"
+    with bank.open() as source, ThreadPoolExecutor(1) as other_thread:
+        for _ in range(2):
+            source.get()
+            with client.transaction(other_id, consumer=source) as transaction:
+                other_thread.submit(lambda: bank.book([source.get()])).result()
+                with suppress(aio.Fenced):
+                    transaction.abort()
+    bank.check({b"bob": 1010}, SHARED)
+
+
+def test_overlaps_with_a_consumer_each_or_with_none_get_no_warning(bank, client):
+    with (
+        bank.open(),
+        Consumer(client, "deposits", group=bank.name, commit=None) as other,
+        client.transaction(f"{bank.name}-2", consumer=other) as first,
+        client.transaction(f"{bank.name}-3"),
+    ):
+        bank.book([])
+        first.abort()
+    bank.check({})
+
+
+def test_a_transaction_that_is_over_does_not_overlap(bank, client):
+    async def main():
+        async with (
+            Proxy(client.inner.address.port) as proxy,
+            aio.Client(proxy.address) as own,
+            aio.Consumer(own, "deposits", group=bank.name, commit=None) as source,
+        ):
+            async with own.transaction(bank.name, consumer=source) as transaction:
+                await transaction.send_offsets(*await source.progress())
+            unclosed = own.transaction(bank.name, consumer=source)
+            await unclosed.begin()
+            proxy.stalled = True
+            with pytest.raises(aio.OutcomeUnknown):
+                await unclosed.commit(timeout=0.05)
+            proxy.stalled = False
+            async with own.transaction(bank.name, consumer=source):
+                pass
+
+    run(main())
+    bank.check({})
+
+
+def test_the_fencing_error_names_concurrent_tasks(bank, client):
+    with client.transaction(bank.name) as first:
+        with client.transaction(bank.name):
+            pass
+        with pytest.raises(aio.Fenced, match="concurrent task or thread of this client"):
+            first.commit()
+        first.abort()
 
 
 @pytest.mark.parametrize("mistake", [RETRIED, SKIP])

@@ -80,6 +80,7 @@ class AsyncProducer:
         self._closed = False
         self._producer = client.Producer(new_client, **self._options)
         self._producer.on_answer = self._on_batch_done
+        self._producer._on_partition_count = self._bookkeeping.limit
 
     async def send(self, payload: str, *, key: Key | None = "") -> int:
         """Add a record to the queue. Waits while its partition has ``buffer_size`` records.

@@ -55,7 +55,7 @@ class Bookkeeping:
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None) -> None:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
-        self._partitions = config.partitions
+        self._partitions = self._configured_partitions = config.partitions
         #: The limit of unacknowledged records in each partition.
         self.most = config.buffer_size
         self._counts_acks = str(enum_text(config.acks)) != "0"
@@ -64,9 +64,10 @@ class Bookkeeping:
         #: The number of unacknowledged records of each partition.
         self.waiting: dict[int, int] = defaultdict(int)
 
-    def limit(self, partitions: int) -> None:
-        """Use only partitions that the topic has."""
-        self._partitions = min(self._partitions, partitions)
+    def limit(self, partitions: int, is_new_topic: bool = False) -> None:
+        """Use only partitions that the topic has. If it has merely grown, keys stay in place."""
+        most = self._configured_partitions if is_new_topic else self._partitions
+        self._partitions = min(most, partitions)
 
     def take(self, key: str) -> tuple[int, int]:
         """Return the partition and sequence number for the next record.
@@ -170,6 +171,7 @@ class Producer:
             self._bookkeeping.limit(definition.partitions)
             self._producer = _QueueingProducer(self._client, **options)
             self._producer.inner.on_answer = self._bookkeeping.answered
+            self._producer.inner._on_partition_count = self._bookkeeping.limit
             self._bookkeeping.metrics.watch(self._client.inner.counters)
         except CursusError as error:
             self._client.close()

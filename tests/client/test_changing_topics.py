@@ -1,13 +1,16 @@
 """Producers and consumers whose topic grows, is truncated or is created again."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 
 import pytest
 from server.running import Controls, RunningBroker, wait_for
 
 from client.help import Proxy, run
-from cursus.client import Client, Consumer, NotFound, Producer
+from cursus import AsyncProducer, ProducerConfig
+from cursus import Producer as OfficialProducer
+from cursus.client import Client, Consumer, InvalidRequest, NotFound, Producer, RecordsLost, sync
+from cursus.errors import BrokerError
 
 
 async def until(condition):
@@ -255,5 +258,134 @@ def test_a_poll_that_waits_during_the_removal_raises_the_same_error(served, how,
                 async with Client(served.address, tls=served.tls) as other:
                     await (replace(other, how) if how == "truncate" else other.delete_topic("t"))
                 assert await values_before_error(consumer) in ([], [b"old"] * count)
+
+    run(main())
+
+
+# Of 8 partitions, the keys a, b, c and d select 4, 5, 2 and 3. Of 2, they select 0, 1, 0 and 1.
+
+
+async def create_again(client, partitions):
+    await client.delete_topic("t")
+    await client.create_topic("t", partitions)
+
+
+async def read_partitions(client):
+    found = {}
+    async with Consumer(client, "t", until="end") as records:
+        async for record in records:
+            found.setdefault(record.partition, []).append(record.value.decode())
+    return found
+
+
+@pytest.mark.parametrize("idempotent", [True, False])
+def test_a_producer_notices_fewer_partitions_at_the_first_refusal(broker, idempotent):
+    async def main():
+        async with connected(broker, 8) as client, Producer(client, idempotent=idempotent) as old:
+            await old.send("t", "old", key="a")
+            await create_again(client, 2)
+            with pytest.raises(NotFound, match="no partition 4"):
+                await old.send("t", "refused", key="a")
+            for value in ("a1", "b1", "c1", "d1", "a2", "b2"):
+                await old.put("t", value, key=value[0])
+            with pytest.raises(InvalidRequest, match="t has no partition 4; it has 2"):
+                await old.send("t", "named", partition=4)
+            await old.flush()
+            assert await read_partitions(client) == {0: ["a1", "c1", "a2"], 1: ["b1", "d1", "b2"]}
+
+    run(main())
+
+
+@pytest.mark.parametrize("sends_while_deleted", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_producer_notices_more_partitions_at_its_first_record(broker, sends_while_deleted):
+    async def main():
+        async with connected(broker, 2) as client, Producer(client) as old:
+            await old.send("t", "old", key="a")
+            await client.delete_topic("t")
+            if (
+                sends_while_deleted
+            ):  # a failure restarts the sequence numbers, so they prove nothing
+                delivery = await old.put("t", "refused", key="a")
+                with pytest.raises(NotFound, match="topic not found"):
+                    await delivery
+            await client.create_topic("t", 8)
+            for value in ("a0", "a1", "b1", "c1"):
+                await old.send("t", value, key=value[0])
+            assert await read_partitions(client) == {0: ["a0"], 4: ["a1"], 5: ["b1"], 2: ["c1"]}
+
+    run(main())
+
+
+def test_refusals_in_several_partitions_wait_for_one_look_up(broker, monkeypatch):
+    asked, may_answer = [], asyncio.Event()
+
+    async def held_look_up(client, topic, look_up=Client.topic, **options):
+        asked.append(topic)
+        await may_answer.wait()
+        return await look_up(client, topic, **options)
+
+    async def main():
+        async with connected(broker, 8) as client, Producer(client) as old:
+            await old.send("t", "old", key="a")
+            await create_again(client, 2)
+            monkeypatch.setattr(Client, "topic", held_look_up)
+            deliveries = [await old.put("t", "refused", key=key) for key in "abcd"]
+            await until(lambda: asked)
+            results = asyncio.gather(*deliveries, return_exceptions=True)
+            await asyncio.sleep(0.05)
+            may_answer.set()
+            assert [error.code for error in await results] == ["partition_not_found"] * 4
+            assert asked == ["t"]
+
+    run(main())
+
+
+def test_a_blocking_producer_and_a_transaction_follow_a_new_topic(broker):
+    with sync.Client(f"127.0.0.1:{broker.port}") as client, sync.Producer(client) as old:
+        client.create_topic("t", 8)
+        old.send("t", "old", key="b")
+        with client.transaction("x") as transaction:
+            transaction.put("t", "old", key="b")
+        client.delete_topic("t")
+        client.create_topic("t", 2)
+        with client.transaction("x") as transaction:
+            transaction.put("t", "b1", key="b")
+        old.put("t", "refused", key="b")
+        with pytest.raises(RecordsLost, match="no partition 5"):
+            old.flush()
+        assert old.send("t", "b2", key="b") == ("t", 1, 2)  # after b1 and its marker
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+@pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
+def test_the_official_producers_follow_a_new_topic(broker, blocking, before, after):
+    config = ProducerConfig(
+        brokers=[f"127.0.0.1:{broker.port}"],
+        topic="t",
+        partitions=4,
+        auto_create_topics=False,
+        acks="-1",
+        idempotent=True,
+    )
+
+    async def send_four(producer, value):
+        for _ in range(4):
+            producer.send(value) if blocking else await producer.send(value)
+        producer.flush() if blocking else await producer.flush()
+
+    async def main():
+        async with connected(broker, before) as client, AsyncExitStack() as stack:
+            if blocking:
+                old = stack.enter_context(OfficialProducer(config))
+            else:
+                old = await stack.enter_async_context(AsyncProducer(config))
+            await send_four(old, "old")
+            await create_again(client, after)
+            with pytest.raises(BrokerError) if after < before else nullcontext():
+                await send_four(old, "first")
+            await send_four(old, "new")
+            found = await read_partitions(client)
+            counts = [found.get(partition, []).count("new") for partition in range(4)]
+            assert counts == ([2, 2, 0, 0] if after == 2 else [1, 1, 1, 1])
 
     run(main())

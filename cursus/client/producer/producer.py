@@ -47,6 +47,7 @@ from cursus.client.errors import (
     ClientClosed,
     CursusError,
     InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     RecordsLost,
     convert_error,
@@ -93,6 +94,8 @@ from cursus.wire.batch import MAX_RECORDS
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that senders can send.
 _YIELD_BYTES: Final = 1 << 17
+#: The result of a batch waits at most this many seconds for the refresh of a stale partition count.
+_STALE_COUNT_SECONDS: Final = 2.0
 #: Selects the partition for a key. The arguments are the key and the number of partitions.
 Partitioner = Callable[[bytes, int], int]
 #: Called with the topic, the partition, the number of records, and the error or ``None``.
@@ -166,6 +169,7 @@ class Producer:
             losses=self._losses,
             affinity=self._affinity,
             on_batch_done=self._on_batch_done,
+            refresh_stale_count=self._refresh_stale_count,
         )
         self._batch_records: int = min(
             read_number("batch_records", batch_records, 10_000), MAX_RECORDS
@@ -185,6 +189,11 @@ class Producer:
         #: The number of partitions of each topic, and the task that keeps the numbers current.
         self._partition_counts: dict[str, int] = {}
         self._refresh_task: asyncio.Task[None] | None = None
+        #: The senders of many partitions can find a count stale at once. One request serves them.
+        self._refreshing_stale_count = asyncio.Lock()
+        #: Called with each count from the broker, and whether the old count was stale. The
+        #: cursus-client classes need it, because they choose partitions themselves.
+        self._on_partition_count: Callable[[int, bool], None] | None = None
         #: For each topic, the current batch for records without a key.
         self._keyless_batches: dict[str, Batch] = {}
         self._record_queue = self._new_record_queue()
@@ -246,6 +255,7 @@ class Producer:
                 self._record_queue.close()
             self._keyless_batches.clear()
             self._refresh_task = None
+            self._refreshing_stale_count = asyncio.Lock()
             self._closing = asyncio.Lock()
             self._losses.stop()
             while self._partition_senders:
@@ -498,12 +508,18 @@ class Producer:
         """Ask the broker for the partition count of a topic, and store it."""
         names, timeout = self._sender_context.names, self._sender_context.timeout
         name = names.get(topic) or await resolve_publish_topic(self.client, topic, timeout)
+        was_stale = topic in self._sender_context.stale_topics
         if topic in self._partition_counts:
             definition = await self.client.topic(name, timeout=timeout)
         else:  # records are waiting for the result
             definition = await self._sender_context.failover.look_up(name)
         names[topic] = name if isinstance(name, str) else definition.topic  # such as bytes
         self._partition_counts[topic] = definition.partitions
+        keyless = self._keyless_batches.get(topic)
+        if keyless is not None and keyless.sender.partition >= definition.partitions:
+            keyless.close()
+        if self._on_partition_count is not None:
+            self._on_partition_count(definition.partitions, was_stale)
         if definition.partitioner == "round_robin":
             self._round_robin_topics.setdefault(topic, True)
 
@@ -555,6 +571,19 @@ class Producer:
         return sender
 
     # -- calls from senders ----------------------------------------------------------------
+
+    async def _refresh_stale_count(self, topic: str) -> None:
+        """Look up a topic that may have been created again, unless another sender just has."""
+        stale_topics = self._sender_context.stale_topics
+        try:
+            async with asyncio.timeout(_STALE_COUNT_SECONDS), self._refreshing_stale_count:
+                if topic in stale_topics:
+                    await self._fetch_partition_count(topic)
+        except NotFound:
+            return  # the topic is still missing, so the next batch tries again
+        except (CursusError, TimeoutError):
+            pass  # leave it to the next refusal or the periodic refresh, and delay no more batches
+        stale_topics.discard(topic)
 
     def _on_batch_done(self, batch: Batch) -> None:
         """Release the buffer space of a batch that was acknowledged or has failed."""

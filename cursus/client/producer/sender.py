@@ -9,6 +9,11 @@ sender sends the batch again, and the broker does not store it twice. Without id
 fails with :class:`OutcomeUnknown`. After a failed batch, the sender begins a new epoch, so that the
 broker refuses records of the old epoch that are still in transit.
 
+If the broker does not know the topic, the partition or the sequence numbers, the topic may have
+been deleted and created again. Its partition count is then *stale*, and the sender has it refreshed
+before it reports the batch's result. The batch itself never moves to another partition, because
+later records of its keys may be there already.
+
 For example, task A has put records 0 to 2 into a batch, task B has put record 3, and the batch
 fails. B awaits its record, so it gets the error directly. A's three records are added to a
 ``Loss``, which groups records with the same failure, and to A's ``CallerCounters``, so that A's own
@@ -22,7 +27,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
@@ -31,7 +36,7 @@ import msgspec
 
 from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, LazyConnection
-from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, encoding_error
+from cursus.client.errors import CursusError, NotAccepted, NotFound, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.requests import pause_before_retry
@@ -233,6 +238,9 @@ class SenderContext(msgspec.Struct):
     losses: LossTracker
     affinity: LoopAffinity
     on_batch_done: Callable[[Batch], None]
+    refresh_stale_count: Callable[[str], Awaitable[None]]
+    #: The topics whose partition count is stale.
+    stale_topics: set[str] = set()
     #: The name to send for each topic. It can differ if the program names a topic by an enum
     #: member.
     names: dict[str, str] = {}
@@ -352,13 +360,7 @@ class PartitionSender:
                 self._next_sequence = 1
             try:
                 if batch.values:
-                    batch.first_offset = await self._deliver(batch)
-            except CursusError as error:
-                batch.error = error
-            except BaseException as error:
-                batch.error = cancelled_error(OutcomeUnknown)
-                batch.error.__cause__ = error
-                raise
+                    await self._deliver_and_note_result(batch)
             finally:
                 if batch.error is not None:
                     # The broker may have stored the batch. It would then take the next batch with
@@ -401,6 +403,22 @@ class PartitionSender:
                 return batch
         return None
 
+    async def _deliver_and_note_result(self, batch: Batch) -> None:
+        failure = None
+        try:
+            batch.first_offset = await self._deliver(batch)
+        except CursusError as error:
+            failure = error
+        except BaseException as error:
+            batch.error = cancelled_error(OutcomeUnknown)
+            batch.error.__cause__ = error
+            raise
+        try:
+            if self.topic in self._sender_context.stale_topics:
+                await self._sender_context.refresh_stale_count(self.topic)
+        finally:  # not earlier, because a delivery takes a batch with an error for finished
+            batch.error = failure
+
     async def _deliver(self, batch: Batch) -> int | None:
         """Send a batch, and retry until its deadline. Return its first offset.
 
@@ -434,9 +452,12 @@ class PartitionSender:
                     raise
                 unknown_outcome = failure = error
             except CursusError as error:
+                are_numbers_refused = needs_new_epoch(error.message)
+                if are_numbers_refused or isinstance(error, NotFound):
+                    context.stale_topics.add(self.topic)
                 # If an earlier attempt may have been stored, a new epoch could duplicate it.
                 may_renumber = not unknown_outcome and self._next_sequence > 1
-                if may_renumber and needs_new_epoch(error.message):
+                if may_renumber and are_numbers_refused:
                     self._start_new_epoch()
                     payload = self._encode(batch)
                     continue

@@ -16,6 +16,8 @@ from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from typing import Final
 
+from cursus.formats.recovery import series_names
+
 SECOND: Final = 1_000_000_000
 ZERO: Final = 0
 USER_TIME_EXAMPLE: Final = "2026-09-15 or 2026-09-15T12:00:00Z"
@@ -78,8 +80,11 @@ def parse_user_time(text: str) -> int:
 
     A space can replace the ``T``, the seconds can be omitted, and a zone can be ``+0200``, ``+02``
     or ``UTC``. Raises ``ValueError`` with a message that shows both forms. A time of day without a
-    zone is refused, because it could mean local time or UTC.
+    zone is refused, because it could mean local time or UTC. The name of a backup of a series,
+    such as ``2030-01-31T030000Z.suspect``, is the second in that name.
     """
+    if backup := parse_backup_name(text):
+        return from_unix_ns(backup.time * SECOND)
     normalized = text.strip().upper()
     if page_match := _WEB_PAGE_TIME.fullmatch(normalized):
         day, month_name, year, clock = page_match.groups()
@@ -93,6 +98,11 @@ def parse_user_time(text: str) -> int:
         return parse(normalized if "T" in normalized else f"{normalized}T00:00:00Z")
     except ValueError:
         raise ValueError(f"{text[:40]!r} is not a time like {USER_TIME_EXAMPLE}") from None
+
+
+def parse_backup_name(text: str) -> series_names.Member | None:
+    """Return the backup that a user has named. A shell completes that name with a slash."""
+    return series_names.parse_name(text.strip().removesuffix("/"))
 
 
 def _day_number(year: int, month: int, day: int) -> int:

@@ -222,7 +222,9 @@ def parse_time_parameter(label: str, text: str) -> SqlValue:
 def end_of_period(text: str) -> str | None:
     """Return the last nanosecond of the day, minute or second that the user has entered."""
     time_of_day = _TIME_OF_DAY.search(text)
-    if time_of_day is None:
+    if timestamps.parse_backup_name(text):
+        period_ns = timestamps.SECOND
+    elif time_of_day is None:
         period_ns = 86_400 * timestamps.SECOND
     elif time_of_day["fraction"]:
         period_ns = 1  # the time is exact

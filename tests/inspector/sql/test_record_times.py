@@ -92,6 +92,12 @@ def test_a_span_has_its_records_and_a_safe_start(database, since, until, expecte
     assert list(answer.notes) == [UNTIMED]
 
 
+def test_the_name_of_a_backup_ends_a_span_with_its_second(database):
+    name = "2026-09-08T080005Z"
+    answer = database.query("written_between", topic="orders", since=name, until=name)
+    assert [row[2:6] for row in answer.rows] == [(1, 0, 205, 205), (0, 0, None, None)]
+
+
 @pytest.mark.parametrize(
     ("sql", "has_note"),
     [

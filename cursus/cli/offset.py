@@ -12,6 +12,7 @@ differs.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -39,7 +40,16 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
-from cursus.cli.times import EXPECTED_TIME, describe_replay, fetch_offsets_since, parse_time
+from cursus.cli.times import (
+    EXPECTED_TIME,
+    announce_time,
+    describe_replay,
+    format_with_zone,
+    guess_time,
+    is_in_future,
+    parse_time,
+    warn_if_offset_looks_like_time,
+)
 from cursus.cli.typos import add_suggestion
 from cursus.console.name_lists import join_first
 from cursus.console.suggestions import suggest_name
@@ -111,8 +121,8 @@ _NewOffsets = Mapping[str, Mapping[int, int | str]]
 @click.argument("group", required=False, shell_complete=complete_group_names)
 @click.option(
     "--to",
-    help="New offset: earliest, latest, a number, or a time such as 2026-09-15T12:00:00Z or "
-    "2026-09-15 (in UTC).",
+    help="New offset: earliest, latest, a number, a time such as 2026-09-15T12:00:00Z or "
+    "2026-09-15 (in UTC), or the name of a nightly backup. A time in the future means latest.",
 )
 @click.option(
     "--from",
@@ -180,6 +190,8 @@ def reset(
     saved_offsets: Mapping[str, _NewOffsets] = {}
     last_records = None
     if file is not None:
+        if not os.path.exists(file) and (time := parse_time(file) or guess_time(file)):
+            raise click.UsageError(f"--from needs a file. If you mean a time, write --to {time}")
         saved_offsets, last_records = _offsets_from_file(file, group, topic, partitions)
 
     async def work(client: Client) -> int:
@@ -205,12 +217,15 @@ def reset(
             execute=execute,
             as_json=as_json,
             name_groups=bool(file),
-            since=since,
+            to=to,
         )
         unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
         any_group_accepted = len(refused_groups) < len(new_offsets)
         if any_group_accepted:
             if not execute:
+                # A long table pushes the warning off the screen.
+                if since and is_in_future(since):
+                    print_message("This plan moves the group to the end of the log for good.")
                 print_message(ONLY_PLANNED)
             elif unmoved:
                 total = len(saved_offsets)
@@ -231,16 +246,19 @@ async def _move_groups(
     execute: bool,
     as_json: bool,
     name_groups: bool,
-    since: str | None,
+    to: str | None,
 ) -> set[str]:
     """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
     from cursus.client import NotFound, PermissionDenied
 
+    since = parse_time(to)
     plans: dict[str, list[_Move]] = {}
     refusals: dict[str, str] = {}
     for group, offsets in new_offsets.items():
         try:
             plans[group] = await _plan_moves(client, group, offsets)
+            if since:
+                _announce_move_to_time(group, plans[group], since)
             if refusal := await _find_obstacle(client, group, plans[group], execute, since):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
@@ -261,7 +279,23 @@ async def _move_groups(
                 refusals[group] = refusal
     for group, refusal in refusals.items():
         print_message(f"error: group {group}: {refusal}" if name_groups else f"error: {refusal}")
+    if to is not None and rows:
+        log_ends = (move.log_end for moves in plans.values() for move in moves)
+        warn_if_offset_looks_like_time("--to", to, log_ends)
     return set(refusals)
+
+
+def _announce_move_to_time(group: str, moves: Sequence[_Move], since: str) -> None:
+    """Show the time of ``--to``. If it is in the future, say first what the group loses."""
+    skipped = sum(max(move.new - move.old, 0) for move in moves)
+    if skipped and is_in_future(since):
+        print_message(
+            f"warning: this move makes group {group} skip {format_quantity(skipped, 'offset')} for "
+            f"good, because {format_with_zone(since)} is in the future and selects the present end "
+            "of the log. Offsets cannot move back, so check the time and this machine's clock"
+        )
+    else:
+        announce_time(since)
 
 
 def _build_row(move: _Move, group: str | None) -> dict[str, object]:
@@ -408,7 +442,7 @@ async def _offsets_from_options(
             warn_no_effect(f"--partition {other}", f"because group {group} does not read it")
     chosen = valid or partitions or range(count)
     if since := parse_time(to):
-        return {topic: await fetch_offsets_since(client, topic, since, chosen)}
+        return {topic: await client.offsets_since(topic, since, partitions=chosen)}
     return {topic: dict.fromkeys(chosen, int(to) if to.isdecimal() else to)}
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from cursus.cli.output import print_message
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
     from cursus.client import Client
 
 EXPECTED_TIME: Final = f"a time like {timestamps.USER_TIME_EXAMPLE} (a time of day needs its zone)"
+#: Unix seconds or milliseconds from 2001 on, and a date without its dashes.
+_UNIX_TIME: Final = re.compile(r"([1-9][0-9]{9})(?:[0-9]{3})?")
+_COMPACT_DATE: Final = re.compile(r"(20[0-9]{2})([0-9]{2})([0-9]{2})")
 
 
 def parse_time(text: str | None) -> str | None:
@@ -25,16 +29,48 @@ def parse_time(text: str | None) -> str | None:
         return None
 
 
+def guess_time(text: str) -> str | None:
+    """Return the time that a number looks like. Use it only for a hint, because it is an offset."""
+    if match := _UNIX_TIME.fullmatch(text):
+        return timestamps.format_rfc3339(timestamps.from_unix_ns(int(match[1]) * timestamps.SECOND))
+    if match := _COMPACT_DATE.fullmatch(text):
+        return parse_time("-".join(match.groups()))
+    return None
+
+
+def warn_if_offset_looks_like_time(option: str, text: str, log_ends: Iterable[int]) -> None:
+    """Name the form of a time, unless one of the logs is long enough to have this offset."""
+    if (since := guess_time(text)) and all(end < int(text) for end in log_ends):
+        print_message(
+            f"warning: {option} {text} is an offset. If you mean a time, write {option} {since}"
+        )
+
+
+def is_in_future(since: str) -> bool:
+    """Is a result of :func:`parse_time` later than the clock of this machine?"""
+    return timestamps.parse(since) > timestamps.from_unix_ns(time.time_ns())
+
+
+def format_with_zone(since: str) -> str:
+    """Format a result of :func:`parse_time` for a message."""
+    return since.replace("T", " ").replace("Z", " UTC")
+
+
+def announce_time(since: str) -> None:
+    """Show how a time was understood."""
+    shown = format_with_zone(since)
+    if is_in_future(since):
+        print_message(f"warning: {shown} is in the future, so the log's present end is used")
+    else:
+        print_message(f"Using the offsets for {shown}.")
+
+
 async def fetch_offsets_since(
     client: Client, topic: str, since: str, partitions: Sequence[int]
 ) -> dict[int, int]:
     """Return the offsets for a result of :func:`parse_time`, and show the time with its zone."""
     offsets = await client.offsets_since(topic, since, partitions=partitions or None)
-    shown = since.replace("T", " ").replace("Z", " UTC")
-    if timestamps.parse(since) > timestamps.from_unix_ns(time.time_ns()):
-        print_message(f"warning: {shown} is in the future, so the log's present end is used")
-    else:
-        print_message(f"Using the offsets for {shown}.")
+    announce_time(since)
     return offsets
 
 

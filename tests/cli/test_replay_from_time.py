@@ -8,6 +8,7 @@ import pytest
 from server.running import RunningBroker
 from support.timed_stores import START, TimedStore
 
+from cursus.cli.times import warn_if_offset_looks_like_time
 from cursus.client import InvalidRequest, PermissionDenied
 from cursus.client.sync import Client, Consumer
 from cursus.server.context.request import Call
@@ -37,7 +38,7 @@ def client(tmp_path, monkeypatch):
 
 
 def test_consume_shows_the_zone_and_warns_only_where_it_applies(client, cursus):
-    for text in ("2026-09-08 10:01:00.9+02", "8 Sep 2026, 08:01"):
+    for text in ("2026-09-08 10:01:00.9+02", "8 Sep 2026, 08:01", "2026-09-08T080100Z.suspect"):
         result = cursus(*READ, "--from", text)
         assert sorted(result.out.split()) == LATER
         assert result.err == "Using the offsets for 2026-09-08 08:01:00 UTC.\n"
@@ -60,6 +61,49 @@ def test_the_advice_replays_with_a_new_group(client, cursus):
         assert command in ignored.err
         assert cursus(*shlex.split(command)).status == 0
     assert sorted(cursus(*READ, "--group", "NEW").out.split()) == LATER
+
+
+def test_a_reset_to_the_future_says_first_that_it_skips_for_good(client, cursus):
+    assert cursus("group", "register", "mail", "orders").status == 0
+    reset = ("offset", "reset", "mail", "--to", "2926-09-08")
+    for options, committed in (((), 0), (("--execute",), 5)):
+        result = cursus(*reset, *options)
+        assert result.err.splitlines()[0] == (
+            "warning: this move makes group mail skip 7 offsets for good, because 2926-09-08 "
+            "00:00:00 UTC is in the future and selects the present end of the log. Offsets cannot "
+            "move back, so check the time and this machine's clock"
+        )
+        assert result.err.count("in the future") == 1
+        assert ("to the end of the log for good.\nNothing was" in result.err) == (not options)
+        assert (result.status, client.committed("mail", "orders", 0)) == (0, committed)
+    assert cursus(*reset).err.startswith("warning: 2926-09-08 00:00:00 UTC is in the future, so")
+
+
+@pytest.mark.parametrize("number", ["1788854460", "1788854460999"])
+def test_a_unix_time_stays_an_offset_and_gets_the_form_of_a_time(client, cursus, number):
+    assert cursus("group", "register", "mail", "orders").status == 0
+    refused = cursus("offset", "reset", "mail", "--to", number, "--execute")
+    assert (refused.status, client.committed("mail", "orders", 0)) == (1, 0)
+    assert f"--to {number} is an offset. If you mean a time, write --to {TIME}" in refused.err
+    no_file = cursus("offset", "reset", "mail", "--from", number)
+    assert (no_file.status, f"write --to {TIME}" in no_file.err) == (2, True)
+    assert cursus("offset", "reset", "mail", "--to", TIME, "--execute").status == 0
+    assert sorted(cursus(*READ, "--group", "mail").out.split()) == LATER
+
+
+@pytest.mark.parametrize(
+    ("text", "log_ends", "hint"),
+    [
+        ("20260908", [5], "write --from 2026-09-08T00:00:00Z"),
+        ("20261308", [5], ""),
+        ("1788854460", [5, 1788854460], ""),
+        ("-1788854460", [5], ""),
+        ("99", [5], ""),
+    ],
+)
+def test_only_an_unlikely_offset_gets_the_form_of_a_time(text, log_ends, hint, capsys):
+    warn_if_offset_looks_like_time("--from", text, log_ends)
+    assert capsys.readouterr().err.partition("If you mean a time, ")[2].strip() == hint
 
 
 def test_the_client_gives_a_start_that_includes_an_open_transaction(client):

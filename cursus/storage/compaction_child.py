@@ -10,7 +10,7 @@ The child inherits only stdin and stdout. It ends when its parent ends. Otherwis
 write copies during the next startup of the broker.
 
 An ``Extent`` lists the segments by their base offsets (``bases``). The last record of each producer
-that the broker still knows is kept. In the response, the key ``read`` stands for a ``ReadError``,
+that the broker still knows is kept. In the response, the key ``read`` stands for a damaged record,
 and ``system`` for an ``OSError``.
 
 Source: docs/spec/segments.md, section 13.
@@ -30,7 +30,7 @@ from threading import Thread
 from typing import Any, Final
 
 from cursus.storage.disk.durable import FileSystem, real_file_system
-from cursus.storage.errors import ReadError
+from cursus.storage.errors import DamagedRecordError
 from cursus.storage.log.compaction import (
     CompactionResult,
     CompactionStoppedError,
@@ -105,7 +105,7 @@ def _read_output(descriptor: int, should_stop: ShouldStop) -> bytes:
 def _parse_response(response: dict[str, Any]) -> tuple[CompactionResult, list[RewrittenSegment]]:
     """Return the result and the copies in the child's response, or raise its error."""
     if "read" in response:
-        raise ReadError(**response["read"])
+        raise DamagedRecordError(**response["read"])
     if "system" in response:
         raise OSError(*response["system"])
     copies = [RewrittenSegment(**fields) for fields in response["copies"]]
@@ -126,8 +126,8 @@ def main() -> None:
         fs = real_file_system()
         result, copies = compact_copies(fs, paths, extent, settings, lambda: False, known_producers)
         response = {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
-    except ReadError as error:
-        location = {"path": error.path, "position": error.position}
+    except DamagedRecordError as error:
+        location = {"path": error.path, "position": error.position, **error.detail}
         response = {"read": {"code": error.code, "message": error.message, **location}}
     except OSError as error:
         response = {"system": [error.errno, error.strerror, error.filename]}

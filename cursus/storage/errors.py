@@ -10,7 +10,7 @@ Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 a
 from __future__ import annotations
 
 import errno
-from typing import Final
+from typing import Final, cast
 
 from cursus.catalogue import look_up_error
 
@@ -72,6 +72,20 @@ class StartupSyncError(WriteFailedError):
 
 class ReadError(StoreError):
     """A read failed, because the offset is out of range or the file is damaged."""
+
+
+class DamagedRecordError(ReadError):
+    """A read failed at damaged bytes of a log. The code says what is wrong with them.
+
+    ``detail`` has the ``topic``, ``partition`` and ``offset`` of the record that cannot be served.
+    Its ``damaged_offset`` is lower than ``offset`` if the way to that record leads through an
+    earlier, unreadable one.
+    """
+
+    @property
+    def damaged_offset(self) -> int:
+        """The offset at which the damage begins."""
+        return cast("int", self.detail["damaged_offset"])
 
 
 class RefusedError(StoreError):

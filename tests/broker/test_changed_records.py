@@ -1,9 +1,12 @@
 """What the engine does with checksum files, and with records that do not match them."""
 
+import asyncio
 import errno
 import os
 import resource
 from dataclasses import replace
+from functools import partial
+from unittest import mock
 
 import pytest
 from support.sync_watch import SyncWatch
@@ -17,8 +20,9 @@ from cursus.broker.settings import Settings
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
+from cursus.server.context.time_searcher import TimeSearcher
 from cursus.storage.disk.durable import Durable
-from cursus.storage.errors import StoreError
+from cursus.storage.errors import DamagedRecordError, StoreError
 from cursus.storage.log_settings import LogSettings
 
 LOG, CRC = f"t/{layout.segment_log(0, 0)}", "t/partition_0_segment_00000000000000000000.crc"
@@ -101,6 +105,103 @@ def test_a_read_delivers_what_precedes_a_record_that_became_invalid(tmp_path):
         assert count_fetched(runtime.storage, 0) == 1
         with pytest.raises(StoreError):
             count_fetched(runtime.storage, 1)
+
+
+def overwrite(distance, data):
+    return lambda old, start: old[: start + distance] + data + old[start + distance + len(data) :]
+
+
+#: Damage to a frame of topic ``t``, with the code of the error.
+UNREADABLE = {
+    "zeros": (overwrite(0, bytes(512)), "record_length_invalid"),
+    "length beyond the file": (overwrite(1, b"\x01"), "torn_record_body"),
+    "magic": (overwrite(4, b"?"), "unsupported_record_format"),
+    "offset": (overwrite(21, b"\x01"), "record_offset_not_contiguous"),
+    "cut": (lambda old, start: old[: start + 9], "file_changed_while_reading"),
+}
+
+
+def damage_record(path, number, damage):
+    """Damage one of 100 records of the same size, in place."""
+    data = path.read_bytes()
+    path.write_bytes(damage(data, number * len(data) // 100))
+
+
+@pytest.mark.parametrize(("damage", "code"), UNREADABLE.values(), ids=UNREADABLE)
+def test_an_unreadable_record_is_named_and_logged_once(tmp_path, caplog, damage, code):
+    write(tmp_path, values(*range(100)))
+    with start(tmp_path) as runtime:
+        storage, log = runtime.storage, runtime.storage.partition("t", 0)
+        assert count_fetched(storage, 0) == 100
+        damage_record(tmp_path / LOG, 7, damage)
+        assert count_fetched(storage, 0) == 7
+        for read, offset in (log.read, 8), (log.read, 7), (partial(count_fetched, storage), 7):
+            with pytest.raises(DamagedRecordError, match="of topic t, partition 0") as raised:
+                read(offset)
+            place = [raised.value.detail[it] for it in ("topic", "partition", "offset")]
+            assert (raised.value.code, place) == (code, ["t", 0, offset])
+        assert storage.inner.topics.count_changed_records(("t", 0)) == 1
+        (line,) = caplog.messages
+    assert "topic t, partition 0, cannot be read, because the log is damaged at offset 7" in line
+    assert "may refuse to start" in line
+
+
+def search_time(storage):
+    storage.run(TimeSearcher().search(storage.inner.topics.partition("t", 0).log, 1 << 40))
+
+
+def read_aggregate(storage):
+    events = storage.inner.topics.partition("t", 0).events
+    storage.run(events.read(None, [99], 1 << 20))
+
+
+@pytest.mark.parametrize("settings", [ON, OFF], ids=["checksums", "none"])
+@pytest.mark.parametrize(
+    ("read", "topic"),
+    [
+        (search_time, None),
+        (read_aggregate, EVENTS),
+        (lambda it: it.compact("t", 0), {"partitions": 1, "cleanup_policy": "compact"}),
+    ],
+)
+def test_each_kind_of_read_reports_an_unreadable_record(tmp_path, caplog, read, topic, settings):
+    write(tmp_path, values(*range(100)), settings, topic)
+    with start(tmp_path, settings) as runtime:
+        runtime.storage.partition("t", 0).roll()
+        damage_record(tmp_path / LOG, 99, overwrite(0, bytes(4)))
+        with pytest.raises(DamagedRecordError):
+            read(runtime.storage)
+        assert runtime.storage.inner.topics.count_changed_records(("t", 0)) == 1
+    assert caplog.text.count("offset 99 of topic t, partition 0, cannot be read") == 1
+
+
+def test_a_raw_frame_without_a_checksum_is_reported_if_it_cannot_be_decoded(tmp_path, caplog):
+    write(tmp_path, values(*range(100)), OFF)
+    with start(tmp_path, OFF) as runtime:
+        damage_record(tmp_path / LOG, 8, overwrite(-2, b"\xff"))  # the last field of offset 7
+        with pytest.raises(DamagedRecordError, match="offset 7 of topic t"):
+            count_fetched(runtime.storage, 0)
+    assert len(caplog.records) == 1
+
+
+def test_a_read_that_meets_a_truncation_reports_nothing(tmp_path, caplog):
+    write(tmp_path, values(*range(100)))
+    with start(tmp_path) as runtime:
+        log = runtime.storage.inner.topics.partition("t", 0).log
+
+        async def read_during_truncation():
+            truncation = asyncio.create_task(log.truncate(7))
+            await asyncio.sleep(0)
+
+            async def run_after_truncation(job):
+                await truncation
+                return job()
+
+            with mock.patch.object(log, "run_concurrently", run_after_truncation):
+                return await log.read(0)
+
+        records = runtime.storage.run(read_during_truncation())
+        assert (len(records), log.list_changed_offsets(), caplog.text) == (7, [], "")
 
 
 def test_a_lack_of_descriptors_does_not_let_a_changed_record_pass(tmp_path):

@@ -129,6 +129,8 @@ class PartitionFiles:
         self._broken = False
         #: True if a new segment may exist in part. It must be completed before the next write.
         self._roll_unfinished = False
+        #: How many truncations have begun. Each can explain a read that fails at the same time.
+        self.truncations = 0
         state = state or LogState(paths.topic, paths.partition)
         #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
         self._bases, self._compacted_bases = state.bases, state.compacted_bases
@@ -159,7 +161,7 @@ class PartitionFiles:
         """Return the current files of the log."""
         if self._active is not None:
             self._active_bytes = self._active.log.size
-        return Extent(self._bases, self._compacted_bases, self._active_bytes)
+        return Extent(self._bases, self._compacted_bases, self._active_bytes, self.truncations)
 
     def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
@@ -472,6 +474,7 @@ class PartitionFiles:
         active = self._active
         assert active is not None
         size = size_below_offset(self.fs, self.paths, self.extent(), target_base, offset)
+        self.truncations += 1
         with self._broken_on_error():
             self._sync_log(active)
             active.index.fsync()

@@ -22,9 +22,9 @@ import numpy as np
 
 from cursus.formats.record import Record
 from cursus.formats.segment.record_checksums import ChecksumFile, Slots
-from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
 from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import DESCRIPTOR_ERRORS, ReadError
+from cursus.storage.log.damage import changed_error, unreadable_error
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_reader import (
     Frame,
@@ -43,12 +43,14 @@ class Extent:
 
     ``bases`` contains the base offsets of the segments in ascending order. The last segment is
     active, and ``active_bytes`` is the size of its log. ``compacted_bases`` contains the base
-    offsets of closed segments whose compaction marker permits gaps.
+    offsets of closed segments whose compaction marker permits gaps. ``truncations`` counts the
+    truncations since the log was opened.
     """
 
     bases: tuple[int, ...]
     compacted_bases: frozenset[int]
     active_bytes: int
+    truncations: int = 0
 
 
 def read(
@@ -64,9 +66,8 @@ def read(
     """Read frames from ``offset`` onwards, below ``end``.
 
     Returns at most ``max_records`` frames with at most ``max_bytes`` in total, but at least one
-    frame if there is one. Offsets that compaction removed are skipped. Raises :class:`ReadError` if
-    the log is damaged. The error code says what is wrong. Raises ``OSError`` if a file cannot be
-    read.
+    frame if there is one. Offsets that compaction removed are skipped. Raises
+    ``DamagedRecordError`` if the log is damaged, and ``OSError`` if a file cannot be read.
 
     The result ends before a changed record. The read fails only if that record comes first.
     """
@@ -80,7 +81,7 @@ def read(
         before, after, is_complete = None, None, False
         with open_for_reading(fs, paths, base) as segment:
             try:
-                for frame in iter_from(segment, extent, next_offset):
+                for frame in iter_from(segment, extent, next_offset, end):
                     if frame.record.offset < next_offset:
                         before = frame
                         continue  # skip earlier records, and duplicates in overlapping segments
@@ -104,13 +105,24 @@ def read(
             row = min(changed)
             if result or row:
                 return result + frames[:row]
-            text = describe_changed_record(paths.topic, paths.partition, changed[row])
-            path, position = segment.path, frames[row].position
-            raise ReadError(RECORD_CHANGED, text, path=path, position=position, offset=changed[row])
+            position = frames[row].position
+            raise changed_error(paths.topic, paths.partition, changed[row], segment.path, position)
         result += frames
         if is_complete:
             break
     return result
+
+
+def require_readable(
+    fs: FileSystem, paths: PartitionPaths, extent: Extent, offset: int, end: int
+) -> None:
+    """Decode the records from ``offset`` up to ``end``, and raise the error of :func:`read`."""
+    while offset < end and (
+        frames := read(
+            fs, paths, extent, offset, end, max_records=end - offset, max_bytes=_CHUNK_BYTES
+        )
+    ):
+        offset = frames[-1].record.offset + 1
 
 
 def _select_if_written_at(
@@ -145,13 +157,27 @@ def records(stored_frames: list[Frame]) -> list[Record]:
     return [frame.record for frame in stored_frames]
 
 
-def iter_from(segment: OpenSegment, extent: Extent, offset: int) -> Iterator[Frame]:
-    """Yield the frames of one segment, starting at or shortly before ``offset``."""
+def iter_from(
+    segment: OpenSegment, extent: Extent, offset: int, durable_end: int = 0
+) -> Iterator[Frame]:
+    """Yield the frames of one segment, starting at or shortly before ``offset``.
+
+    The records below ``durable_end`` are known to be complete. Raises ``DamagedRecordError``.
+    """
     is_active = segment.base == extent.bases[-1]
     size = extent.active_bytes if is_active else segment.log.size
     allows_gaps = not is_active and segment.base in extent.compacted_bases
-    view = SegmentView(segment.base, size, allows_gaps, is_active)
-    return iter_frames(segment, view, find_scan_start(segment, view, offset) if size else 0)
+    view = SegmentView(segment.base, size, allows_gaps, is_active, durable_end)
+    position = find_scan_start(segment, view, offset) if size else 0
+    next_offset = offset if position else segment.base
+    try:
+        for frame in iter_frames(segment, view, position):
+            yield frame
+            next_offset = frame.record.offset + 1
+    except ReadError as error:
+        raise unreadable_error(
+            error, segment.topic, segment.partition, next_offset, offset
+        ) from None
 
 
 def iter_chunks(segment: OpenSegment, extent: Extent) -> Iterator[list[Frame]]:
@@ -189,7 +215,7 @@ def open_for_reading(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterat
             with suppress(OSError):  # without an index, a read scans the log
                 index = fs.open_read(paths.index(base))
             checksums = ChecksumFile(slots.pread, slots.size, base, log.size) if slots else None
-            yield OpenSegment(base, path, log, index, checksums)
+            yield OpenSegment(base, path, log, index, checksums, paths.topic, paths.partition)
         finally:
             for file in (slots, index):
                 if file is not None:

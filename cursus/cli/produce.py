@@ -35,6 +35,7 @@ from cursus.cli.target import (
 from cursus.cli.typos import add_suggestion
 
 if TYPE_CHECKING:
+    from cursus.cli.produce_events import EventChecker, Renumbering
     from cursus.client import Client, CursusError, Delivery, Extras
 
 
@@ -51,6 +52,7 @@ _EXCLUSIVE: Final = (
     ("--whole", "--jsonl"),
     ("--whole", "--key-separator"),
     ("--jsonl", "--key-separator"),
+    ("--renumber-after", "--partition"),
     ("--partition", "--by-key"),
 )
 _CR_WARNING: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
@@ -144,6 +146,18 @@ def _parse_json_lines(
 )
 @click.option("--partition", type=int, help="Send to this partition.")
 @click.option("--by-key", is_flag=True, help="With --jsonl: use the key to select the partition.")
+@click.option(
+    "--renumber-after",
+    metavar="SALVAGE_DIR",
+    help="With --jsonl: give events the versions that follow those in this restored salvage, and "
+    "leave out events that the broker already has. Implies --by-key.",
+)
+@click.option(
+    "--skip-saved",
+    is_flag=True,
+    help="With --renumber-after: leave out the first events of an aggregate if they "
+    "equal its saved ones.",
+)
 @acks_option
 @target_options
 def produce(
@@ -157,6 +171,8 @@ def produce(
     by_key: bool,
     acks: str,
     target: Target,
+    renumber_after: str | None = None,
+    skip_saved: bool = False,
 ) -> None:
     """Send each line of standard input, or of files, as a record.
 
@@ -174,13 +190,24 @@ def produce(
     and a byte order mark in the first record. The command warns of both. To drop them, pipe the
     input through `dos2unix`.
 
-    The exit code is 1 if the broker rejected records, 3 if the outcome of some records is unknown,
-    and 128 plus the signal number after a signal. In these cases, the command prints how many
-    records were accepted, and the line from which to continue. With `--acks 0`, the broker sends no
-    response, so the exit code can be 0 although it rejected records.
+    With --jsonl, the command stops before an event if its aggregate has a different event with that
+    version. This check needs the permission to read the topic; without it, the command only warns.
+
+    The exit code is 1 after such an event or if the broker rejected records, 3 if the outcome of
+    some records is unknown, and 128 plus the signal number after a signal. In these cases, the
+    command prints how many records were accepted, and the line from which to continue. With
+    `--acks 0`, the broker sends no response, so the exit code can be 0 although it rejected
+    records.
     """
     if topic is None and not jsonl:
         raise click.UsageError("pass a topic")
+    renumbering = None
+    if renumber_after is not None:
+        if whole or not jsonl:
+            raise click.UsageError("--renumber-after needs --jsonl, without --whole")
+        renumbering = _open_renumbering(renumber_after, skip_saved)
+    elif skip_saved:
+        raise click.UsageError("--skip-saved needs --renumber-after")
     _warn_of_overridden_options(
         {
             "--whole": whole,
@@ -188,8 +215,11 @@ def produce(
             "--key-separator": bool(key_separator),
             "--by-key": by_key,
             "--partition": partition is not None,
+            "--renumber-after": renumbering is not None,
         }
     )
+    if renumbering is not None:  # the restored topic can have other partitions than the input
+        partition, by_key = None, True
     separator = unescape(key_separator)
     if b"\n" in separator:
         print_message(
@@ -216,10 +246,23 @@ def produce(
                 print_message(f"Type {what}, and press Ctrl-D to finish.")
             # The partition in a JSON line belongs to the key that --key replaces.
             route_by_key = by_key or fixed_key is not None
-            sender = RecordSender(client, topic, partition, by_key=route_by_key, acks=acks)
+            sender = RecordSender(
+                client, topic, partition, by_key=route_by_key, acks=acks, renumbering=renumbering
+            )
             return await sender.run(parse)
 
         run_with_client(target, work)
+
+
+def _open_renumbering(directory: str, skips_saved: bool) -> Renumbering:
+    from cursus.cli.produce_events import Renumbering
+    from cursus.console.display import safe_text
+    from cursus.restore import RestoreError, Salvage
+
+    try:
+        return Renumbering(Salvage(directory), skips_saved)
+    except RestoreError as error:
+        raise click.ClickException(safe_text("; ".join(error.args))) from error
 
 
 def _warn_of_overridden_options(is_set: dict[str, bool]) -> None:
@@ -244,7 +287,13 @@ class RecordSender:
     """
 
     def __init__(
-        self, client: Client, topic: str | None, partition: int | None, by_key: bool, acks: str
+        self,
+        client: Client,
+        topic: str | None,
+        partition: int | None,
+        by_key: bool,
+        acks: str,
+        renumbering: Renumbering | None = None,
     ) -> None:
         from cursus.client import Producer
 
@@ -257,7 +306,10 @@ class RecordSender:
         self._partition = partition
         self._by_key = by_key
         self._sent_count = 0
-        #: For each empty line, the number of records before it.
+        self._renumbering = renumbering
+        #: Created for the first line that has a version.
+        self._event_checker: EventChecker | None = None
+        #: For each line that is empty or left out, the number of records before it.
         self._empty_lines: list[int] = []
         #: The sent records, from the first one that is not known to be accepted.
         self._unconfirmed: list[Delivery] = []
@@ -286,6 +338,8 @@ class RecordSender:
             except RecordsLost as error:
                 problem = error
             self._input.close()
+        if self._event_checker is not None:
+            self._event_checker.print_summary(is_complete=problem is None)
         if problem is None:
             return 0
         if isinstance(problem, StoppedError) and self._signal is not None:
@@ -362,7 +416,36 @@ class RecordSender:
             finally:
                 self._unsent.clear()
 
-    async def _send(self, items: Iterable[InputRecord | None]) -> None:
+    async def _send(self, items: Sequence[InputRecord | None]) -> None:
+        """Pass records to the producer. If some are events, also check their versions."""
+        if self._failed:
+            return
+        routed = map(self._route, items)
+        if not any(it and it[4] and it[4].aggregate_version for it in items):
+            await self._put(routed)
+            return
+        if self._event_checker is None:
+            from cursus.cli.produce_events import EventChecker
+
+            self._event_checker = EventChecker(self._client, self._renumbering)
+        first_line = self._sent_count + len(self._empty_lines) + 1
+        checked, conflict = await self._event_checker.prepare(routed, first_line)
+        await self._put(checked)
+        await self._producer.flush()
+        await self._event_checker.confirm()
+        if conflict is not None:
+            raise conflict
+
+    def _route(self, item: InputRecord | None) -> InputRecord | None:
+        """Apply the topic and the partition of the command line."""
+        if item is None:
+            return None
+        value, key, topic, partition, extras = item
+        if self._partition is not None or self._by_key:
+            partition = self._partition
+        return value, key, self._topic or topic, partition, extras
+
+    async def _put(self, items: Iterable[InputRecord | None]) -> None:
         put, unconfirmed = self._producer.put, self._unconfirmed
         del unconfirmed[: self._count_accepted()]
         for item in items:
@@ -372,12 +455,9 @@ class RecordSender:
                 self._empty_lines.append(self._sent_count)
                 continue
             value, key, topic, partition, extras = item
-            topic = self._topic or topic
             if not topic:
                 line = self._line_number_after(self._sent_count)
                 raise ValueError(f"line {line} has no topic; pass one on the command line")
-            if self._partition is not None or self._by_key:
-                partition = self._partition
             unconfirmed.append(await put(topic, value, key=key, partition=partition, extras=extras))
             self._sent_count += 1
 

@@ -51,7 +51,7 @@ _SNAPSHOT_PREFIX: Final = b"OK snapshot="
 #: Maximum number of events in one response.
 _MAX_PAGE_EVENTS: Final = 50_000
 #: The value, type, schema version and metadata of an event.
-_Content = tuple[bytes, str, int, bytes]
+EventContent = tuple[bytes, str, int, bytes]
 
 
 class Appended(msgspec.Struct, frozen=True):
@@ -165,7 +165,7 @@ class EventStore:
                 raise
 
     async def _append_once(
-        self, payload: CommandPayload, content: _Content, unique: bool, attempts: Attempts
+        self, payload: CommandPayload, content: EventContent, unique: bool, attempts: Attempts
     ) -> Appended:
         """Make one attempt.
 
@@ -185,7 +185,7 @@ class EventStore:
             if attempts.unknown_outcome is None:
                 raise
             stored = await self._read_stored_event(payload.fields["key"], conflict, attempts)
-            if _content_of(stored) != content:  # another writer has taken the version
+            if content_of(stored) != content:  # another writer has taken the version
                 attempts.unknown_outcome = None
             elif unique:
                 return Appended(conflict.version, stored.offset, stored.partition)
@@ -326,6 +326,11 @@ class EventStore:
         return parse_snapshot(await self.client.ask(Command.READ_SNAPSHOT, fields, timeout=timeout))
 
 
+async def read_events(store: EventStore, key: bytes, first: int, max_events: int) -> History:
+    """Return some events from the version ``first`` on, and the version of the aggregate."""
+    return await store._read_page(key, first, False, max_events, Attempts(store.client, None))
+
+
 def parse_snapshot(response: bytes) -> AggregateSnapshot | None:
     """Decode the response to ``READ_SNAPSHOT``."""
     if response == _SNAPSHOT_PREFIX + b"null":
@@ -353,5 +358,6 @@ def _may_be_written(fields: Mapping[str, str]) -> bool:
     return fields.get("outcome") != "not_accepted"
 
 
-def _content_of(event: Record) -> _Content:
+def content_of(event: Record) -> EventContent:
+    """Return the fields in which two events of the same version can differ."""
     return event.value, event.event_type, event.schema_version or 1, event.metadata

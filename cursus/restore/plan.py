@@ -274,7 +274,9 @@ class _Planner:
             wanted, _ = topic_manifest.patch(existing, name, self._choose_settings(name, existing))
         except FormatError as error:
             where = "exists with other settings" if existing else "has invalid settings"
-            raise RestoreError(f"{name} {where}: {error.message}") from None
+            text = f"{name} {where}: {error.message}"
+            has_events = existing is not None and existing.event_sourcing
+            raise RestoreError(records.add_merge_advice(text, has_events)) from None
         topic = TopicPlan(wanted, existing)
         self._note_settings(topic)
         versions = {log.partition: await self._scan(wanted, log) for log in self._logs[name]}
@@ -287,9 +289,8 @@ class _Planner:
         for item in description.partitions if description else ():
             # A log end offset (``leo``) above 0 means that the partition has records.
             if item.leo and item.id not in saved:
-                raise RestoreError(
-                    f"{name} partition {item.id} holds other records: the salvage has none"
-                )
+                text = f"{name} partition {item.id} holds other records: the salvage has none"
+                raise RestoreError(records.add_merge_advice(text, wanted.event_sourcing))
         self.result.topics.append(topic)
 
     def _choose_settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:

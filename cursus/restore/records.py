@@ -44,6 +44,11 @@ from cursus.wire.columnar.records import read_records
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
+#: The sentence for a refusal that an event topic with a second history can cause.
+MERGE_EVENTS_ADVICE: Final = (
+    "If the topic was deleted or truncated, and has got new events since, follow "
+    '"Merge saved and new events" in docs/runbook.md'
+)
 #: The fields of a consumer's record that a restore carries over.
 to_row: Final = attrgetter(*Content._fields)
 
@@ -122,7 +127,14 @@ def check_length(log: SavedLog, end: int) -> None:
 
 
 def _other_records_error(log: SavedLog, reason: str) -> RestoreError:
-    return RestoreError(f"{log} holds other records: {reason}")
+    return RestoreError(
+        add_merge_advice(f"{log} holds other records: {reason}", log.is_event_sourced)
+    )
+
+
+def add_merge_advice(refusal: str, is_event_sourced: bool) -> str:
+    """Lead from the refusal of an event topic that already has events to the runbook."""
+    return f"{refusal}. {MERGE_EVENTS_ADVICE}" if is_event_sourced else refusal
 
 
 def _first_difference(page: Sequence[Record], saved: Iterator[Row], next_offset: int) -> int | None:

@@ -1,0 +1,104 @@
+"""``cursus produce --jsonl`` with events whose versions are taken."""
+
+import json
+
+import pytest
+from server.running import RunningBroker
+
+from cursus.cli import input as cli_input
+from cursus.cli.produce_events import EventChecker
+from cursus.client import EventStore
+
+
+def lines(*events):
+    """Each event is a text such as ``ann 1 value``."""
+    fields = (event.split(" ", 2) for event in events)
+    return "".join(
+        json.dumps({"key": key, "aggregate_version": int(version), "value": value}) + "\n"
+        for key, version, value in fields
+    ).encode()
+
+
+@pytest.fixture
+def produce(broker, cursus):
+    cursus("topic", "create", "t", "--event-sourcing=true", "--partitions=1")
+    return lambda *events: cursus("produce", "t", "--jsonl", stdin=lines(*events))
+
+
+def consumed(cursus, *options):
+    return cursus("consume", "t", "--until=end", *options).out.decode().split()
+
+
+@pytest.mark.parametrize("chunk_bytes", [50, 1 << 16])
+@pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "earlier line"])
+def test_a_different_event_ends_the_input(produce, cursus, monkeypatch, is_stored, chunk_bytes):
+    monkeypatch.setattr(cli_input, "_CHUNK_BYTES", chunk_bytes)
+    first, rest = ["ann 1 a", "ann 2 b"], ["bob 1 c", "ann 2 other", "bob 2 d"]
+    if is_stored:
+        assert produce(*first) == (0, b"", "")
+    result = produce(*rest) if is_stored else produce(*first, *rest)
+    line = 2 if is_stored else 4
+    assert (result.status, consumed(cursus)) == (1, ["a", "b", "c"])
+    assert (
+        f"line {line}: aggregate ann of topic t has a different event with version 2" in result.err
+    )
+    assert result.err.endswith(f"has not confirmed is line {line}\n")
+
+
+def test_an_interrupted_send_can_be_repeated(produce, cursus):
+    produce("ann 1 a", "ann 2 b")
+    result = produce("ann 1 a", "ann 2 b", "ann 3 c")
+    assert (result.status, consumed(cursus)) == (0, ["a", "b", "a", "b", "c"])
+    assert "already had 2 events" in result.err
+
+
+def test_a_writer_that_wins_a_race_is_noticed(produce, monkeypatch):
+    prepare = EventChecker.prepare
+
+    async def prepare_and_lose(checker, *arguments):
+        result = await prepare(checker, *arguments)
+        await EventStore(checker._client, "t").append("ann", "theirs", version=1)
+        return result
+
+    monkeypatch.setattr(EventChecker, "prepare", prepare_and_lose)
+    result = produce("bob 1 a", "ann 1 ours")
+    assert result.status == 1
+    assert "line 2: aggregate ann" in result.err
+
+
+def test_versions_mean_nothing_in_an_ordinary_topic(broker, cursus):
+    cursus("topic", "create", "t", "--partitions=1")
+    assert cursus("produce", "t", "--jsonl", stdin=lines("k 1 a", "k 1 b")) == (0, b"", "")
+
+
+def test_a_key_that_no_read_can_name_is_sent_with_a_warning(produce, cursus):
+    produce("ann 1 a")
+    line = b'{"key": "a b", "aggregate_version": 1, "value": "b"}'
+    result = cursus("produce", "t", "--jsonl", stdin=line)
+    assert (result.status, consumed(cursus)) == (0, ["a", "b"])
+    assert "without a check" in result.err
+
+
+def test_a_principal_who_cannot_read_gets_a_warning(cursus, tmp_path, monkeypatch):
+    users = "root:t:*,ann:t:topic.write|topic.read"
+    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        monkeypatch.setenv("CURSUS_TOKEN", "t")
+        acl = ["--auth-policy=acl", "--read-acl=root", "--write-acl=ann", "--principal=root"]
+        cursus("topic", "create", "t", "--event-sourcing=true", "--partitions=1", *acl)
+        words = ["produce", "t", "--jsonl", "--partition=0", "--principal=ann"]
+        result = cursus(*words, stdin=lines("k 1 a", "k 2 b"))
+        assert (result.status, consumed(cursus, "--principal=root")) == (0, ["a", "b"])
+        assert result.err.count("without a check") == 1
+
+
+def test_renumbering_leaves_out_what_the_aggregate_had_ignored(produce, cursus, tmp_path):
+    produce("ann 1 a")
+    saved = tmp_path / "saved"
+    saved.mkdir()
+    (saved / "t-0.jsonl").write_bytes(cursus("consume", "t", "--until=end", "--jsonl").out)
+    words = ["produce", "t", "--jsonl", f"--renumber-after={saved}"]
+    result = cursus(*words, stdin=lines("ann 1 b", "ann 1 ignored", "ann 2 c"))
+    assert (result.status, consumed(cursus)) == (0, ["a", "b", "c"])
+    assert "left out 1 line" in result.err
+    assert cursus("aggregate", "version", "t", "ann").out == b"3\n"

@@ -43,12 +43,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            A record has changed on disk in topic {{ $labels.topic }}, partition
+            A record is damaged on disk in topic {{ $labels.topic }}, partition
             {{ $labels.partition }}.
           description: >-
-            The record does not match its checksum, so consumers fail when they reach it. Run
-            `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you have a backup, and follow
-            its steps. Check the disk and the memory of the machine too.
+            The record does not match its checksum or cannot be read, so consumers fail when they
+            reach it. The broker's log has its offset. Do not restart the broker yet, because it may
+            refuse to start. Run `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you have
+            a backup, and follow its steps. Check the disk and the memory of the machine too.
 
       - alert: CursusPartitionBlocked
         expr: >-

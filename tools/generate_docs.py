@@ -255,7 +255,10 @@ segments together with their indexes. To find such a loss, pass a backup to `ins
 with `--fill-from`.
 
 `CursusRecordChanged` fires when a start, a read or a compaction finds a record that does not match
-its checksum. A record that changes after it was read is usually found by the nightly backup.
+its checksum. It also fires when a read or a compaction meets an unreadable record: one with a wrong
+length or offset, one that cannot be decoded, or one whose file ends inside it. The broker logs each
+place once. A record that is damaged after it was read is usually found by the nightly backup. So is
+a closed segment that was cut exactly between two records, because reads skip the missing ones.
 The alert ends when you [recover or keep the record](runbook.md#a-record-has-changed), or when
 retention removes it.
 

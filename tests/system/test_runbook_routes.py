@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
 from cursus.client import CursusError
-from cursus.client.sync import Client, Consumer, Producer
+from cursus.client.sync import Client, Consumer, EventStore, Producer
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
 from inspect_db import sources
@@ -149,6 +149,107 @@ def test_saved_records_do_not_replace_newer_values():
         shell(*commands("Send saved records"))
         latest = {record.key: record.value for record in read(client)}
     assert latest == {b"a": b"a=new", b"b": b"b=old"}
+
+
+def runbook_steps(heading):
+    """Return the commands of each numbered step of a section of the runbook."""
+    section = PAGE.with_name("runbook.md").read_text().partition(f"## {heading}\n")[2]
+    steps = re.split(r"(?m)^\d\. ", section.partition("\n#")[0])[1:]
+    return ["\n".join(re.findall(r"(?m)^ {7,}(\S.*)", step)) for step in steps]
+
+
+def load_account(store, name):
+    history = store.read(name)
+    snapshot = int(history.snapshot.value) if history.snapshot else 0
+    return snapshot + sum(int(event.value) for event in history.events), history.version
+
+
+def book(client, bookings):
+    """Append each amount to its account, with a snapshot at every second version."""
+    store = EventStore(client, "orders")
+    for name, cents in bookings:
+        balance, version = load_account(store, name)
+        store.append(name, str(cents), version=version + 1)
+        if version % 2:
+            store.save_snapshot(name, str(balance + cents), version=version + 1)
+
+
+def read_bookings(client, group):
+    return sorted((it.key.decode(), int(it.value)) for it in read(client, group=group))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("new_partitions", "has_sent"), [(5, False), (1, True)])
+def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, has_sent, capfd):
+    save, restore, reset, append, move = runbook_steps("Merge saved and new events")
+    restore = restore.replace("topic delete", "topic delete --yes")
+    first = 64 if has_sent else 1  # a new event can equal a saved one by chance
+    new = [
+        ("ann", first),
+        ("cy", 50),
+        ("ann", 8),
+        ("bob", 30),
+        ("ann", 16),
+        ("ann", 32),
+        ("cy", 60),
+    ]
+    with serving("log") as client:
+        client.create_topic("orders", partitions=1, event_sourcing=True)
+        book(client, [("dee", 7), ("ann", 1), ("bob", 10), ("ann", 2)])
+        shell("cursus topic alter orders --partitions 3")  # the aggregates stay in partition 0
+        assert len(read_bookings(client, "mail")) == len(read_bookings(client, "totals")) == 4
+        book(client, [("ann", 4), ("bob", 20)])
+        shell("cursus backup --log-dir log -o backup", "cursus topic delete orders --yes")
+        client.create_topic("orders", partitions=new_partitions, event_sourcing=True)
+        book(client, new)
+        assert read_bookings(client, "mail") == sorted(new)
+
+        save_old, save_new = save.splitlines()
+        shell(save_old, backup="backup")
+        capfd.readouterr()
+        attempts = ["cursus restore saved-orders --execute", append.replace("new-", "saved-")]
+        if has_sent:  # this appends the event of dee, and stops at that of ann
+            attempts.append("cat saved-orders/*.jsonl | cursus produce --jsonl")
+            append += " --skip-saved"
+        for too_early in attempts:
+            with pytest.raises(subprocess.CalledProcessError):
+                shell(too_early)
+            assert '"Merge saved and new events"' in capfd.readouterr().err
+        shell(f"{save_new} 2>&1 | grep 'No loss was detected'")
+        shell("cursus topic delete orders --yes")  # an interruption of the next step
+        shell("set +e", restore, restore, reset)
+        assert read_bookings(client, "mail") == [("ann", 4), ("bob", 20)]
+        shell(append.replace("|", "| head -n 3 |"), append, append, move, group="mail")
+        assert ("add --skip-saved" in capfd.readouterr().err) != has_sent
+
+        store = EventStore(client, "orders")
+        ledger = {"ann": [1, 2, 4, first, 8, 16, 32]}
+        ledger |= {"bob": [10, 20, 30], "cy": [50, 60], "dee": [7]}
+        everything = read(client)
+        for name, amounts in ledger.items():
+            consumed = [it for it in everything if it.key == name.encode()]
+            for events in (store.read(name, snapshot=False).events, consumed):
+                found = [(it.aggregate_version, int(it.value)) for it in events]
+                assert found == list(enumerate(amounts, 1))
+            assert load_account(store, name) == (sum(amounts), len(amounts))
+        assert (store.snapshot("ann").value, store.snapshot("cy")) == (b"3", None)
+        book(client, [("bob", 40)])
+        assert read_bookings(client, "mail") == [("bob", 40)]
+        unread = [("ann", 4), ("bob", 20), *new, ("bob", 40)]
+        assert read_bookings(client, "totals") == sorted(unread)
+
+
+@pytest.mark.slow
+def test_the_orders_of_a_broker_without_its_volume_follow_the_old_ones():
+    save, _, send_again = runbook_steps("The volume was not mounted")
+    take_orders("volume")
+    with serving("log") as client:
+        client.create_topic("orders", partitions=1)
+        send(client, [30, 31])
+    shell(save)
+    with serving("volume") as client:
+        shell(send_again)
+        goes_on(client, 32)
 
 
 def test_the_advice_in_the_log_brings_back_deleted_segments(tmp_path, capsys):

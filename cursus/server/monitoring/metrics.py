@@ -74,8 +74,9 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_partition_high_watermark": "Offset up to which consumers can read.",
     "cursus_partition_blocked": "1 while read-committed consumers cannot read past a transaction, "
     "because its marker is lost or contradicts the journal. Other partitions have no series.",
-    "cursus_partition_changed_records": "Records that do not match their checksums, as far as the "
-    "last start, reads and compactions have found them. Other partitions have no series.",
+    "cursus_partition_changed_records": "Records that do not match their checksums or cannot be "
+    "read, as far as the last start, reads and compactions have found them. A run of unreadable "
+    "records can count as one. Other partitions have no series.",
     "cursus_consumer_group_members": "Members of a group.",
     "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
     "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",

@@ -9,6 +9,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from server.running import RunningBroker
 from support.sync_watch import SyncWatch
 from support.upkeep_help import COMPACTS, ManualMachine, producer_record
 
@@ -17,6 +18,8 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.partition.fetch import fetch
 from cursus.broker.settings import Settings
+from cursus.client import CursusError
+from cursus.client.sync import Client, EventStore
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
@@ -182,6 +185,16 @@ def test_a_raw_frame_without_a_checksum_is_reported_if_it_cannot_be_decoded(tmp_
         with pytest.raises(DamagedRecordError, match="offset 7 of topic t"):
             count_fetched(runtime.storage, 0)
     assert len(caplog.records) == 1
+
+
+def test_the_server_reports_an_event_without_a_checksum_that_it_cannot_encode(tmp_path, caplog):
+    write(tmp_path, [Record(payload=b"value", key=b"k", aggregate_version=1)], OFF, EVENTS)
+    with RunningBroker(tmp_path) as broker, Client(f"127.0.0.1:{broker.port}") as client:
+        assert EventStore(client, "t").version("k") == 1
+        change(tmp_path / LOG, b"\x05value", b"\x19")
+        with pytest.raises(CursusError, match="offset 0 of topic t, partition 0, cannot be read"):
+            EventStore(client, "t").read("k")
+    assert caplog.text.count("cannot be read") == 1
 
 
 def test_a_read_that_meets_a_truncation_reports_nothing(tmp_path, caplog):

@@ -38,7 +38,15 @@ from cursus.server.commands.consume import (
 )
 from cursus.server.context.auth import Access
 from cursus.server.context.request import Call
-from cursus.server.context.responses import AfterDisk, Outcome, Response, TwoFrames, ok, refuse
+from cursus.server.context.responses import (
+    AfterDisk,
+    Outcome,
+    RefusalError,
+    Response,
+    TwoFrames,
+    ok,
+    refuse,
+)
 from cursus.server.context.services import require_access
 from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, reason
@@ -251,10 +259,13 @@ async def _read_events(
             "count": _count_records(blocks),
             **extra_fields,
         }
-        return TwoFrames(
-            canonical_json.encode_compact(header),
-            await encode_records(services, topic, partition_number, blocks),
-        )
+        try:
+            batch = await encode_records(services, topic, partition_number, blocks)
+        except RefusalError:
+            # An event without a checksum is decoded only now, so the log has not seen its damage.
+            await partition.log.require_readable(offsets[0], offsets[-1] + 1)
+            raise
+        return TwoFrames(canonical_json.encode_compact(header), batch)
     except (StoreError, OSError) as error:
         raise refuse("command_failed", reason=_describe_error(error)) from error
     finally:

@@ -182,7 +182,6 @@ def read_bookings(client, group):
 @pytest.mark.parametrize(("new_partitions", "has_sent"), [(5, False), (1, True)])
 def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, has_sent, capfd):
     save, restore, reset, append, move = runbook_steps("Merge saved and new events")
-    restore = restore.replace("topic delete", "topic delete --yes")
     first = 64 if has_sent else 1  # a new event can equal a saved one by chance
     new = [
         ("ann", first),
@@ -207,7 +206,7 @@ def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, h
         save_old, save_new = save.splitlines()
         shell(save_old, backup="backup")
         capfd.readouterr()
-        attempts = ["cursus restore saved-orders --execute", append.replace("new-", "saved-")]
+        attempts = [restore, append.replace("new-", "saved-")]
         if has_sent:  # this appends the event of dee, and stops at that of ann
             attempts.append("cat saved-orders/*.jsonl | cursus produce --jsonl")
             append += " --skip-saved"
@@ -216,8 +215,7 @@ def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, h
                 shell(too_early)
             assert '"Merge saved and new events"' in capfd.readouterr().err
         shell(f"{save_new} 2>&1 | grep 'No loss was detected'")
-        shell("cursus topic delete orders --yes")  # an interruption of the next step
-        shell("set +e", restore, restore, reset)
+        shell("cursus topic delete orders --yes", restore, restore, reset)
         assert read_bookings(client, "mail") == [("ann", 4), ("bob", 20)]
         shell(append.replace("|", "| head -n 3 |"), append, append, move, group="mail")
         assert ("add --skip-saved" in capfd.readouterr().err) != has_sent

@@ -7,13 +7,23 @@ import os
 import select
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
+if TYPE_CHECKING:
+    from cursus.client import Extras
+
+#: One record to send: value, key, topic, partition and optional fields. Only JSON lines have the
+#: last three. A plain tuple is used for speed.
+InputRecord: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
 _CHUNK_BYTES: Final = 1 << 16
 
 
 class StoppedError(Exception):
     """The command was stopped before the end of its input."""
+
+
+class LineRefusedError(Exception):
+    """A line cannot be sent. It is no ``ValueError``, to which a parser adds its line number."""
 
 
 class Input:

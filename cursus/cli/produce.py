@@ -20,7 +20,7 @@ import click
 
 from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Command
-from cursus.cli.input import Input, StoppedError
+from cursus.cli.input import Input, InputRecord, LineRefusedError, StoppedError
 from cursus.cli.option_types import unescape
 from cursus.cli.output import print_message, warn_no_effect
 from cursus.cli.signals import exit_code, handle_signals
@@ -36,12 +36,9 @@ from cursus.cli.typos import add_suggestion
 
 if TYPE_CHECKING:
     from cursus.cli.produce_events import EventChecker, Renumbering
-    from cursus.client import Client, CursusError, Delivery, Extras
+    from cursus.client import Client, CursusError, Delivery
 
 
-#: One record to send: value, key, topic, partition and optional fields. Only JSON lines have the
-#: last three. A plain tuple is used for speed.
-InputRecord: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
 #: Turns the input into records. ``None`` stands for an empty line that is not a record.
 InputParser: TypeAlias = "Callable[[Input], Iterable[InputRecord | None]]"
 _Files: TypeAlias = Sequence[io.BufferedIOBase]
@@ -191,7 +188,8 @@ def produce(
     input through `dos2unix`.
 
     With --jsonl, the command stops before an event if its aggregate has a different event with that
-    version. This check needs the permission to read the topic; without it, the command only warns.
+    version. This check can take one request for each aggregate. If the topic's ACL does not let you
+    read, the command only warns.
 
     The exit code is 1 after such an event or if the broker rejected records, 3 if the outcome of
     some records is unknown, and 128 plus the signal number after a signal. In these cases, the
@@ -329,7 +327,7 @@ class RecordSender:
         with handle_signals(self._on_signal):
             try:
                 await asyncio.to_thread(self._read_all, parse)
-            except (CursusError, ValueError, StoppedError) as error:
+            except (CursusError, ValueError, LineRefusedError, StoppedError) as error:
                 problem = error
             finally:
                 self._input.stop()
@@ -457,7 +455,7 @@ class RecordSender:
             value, key, topic, partition, extras = item
             if not topic:
                 line = self._line_number_after(self._sent_count)
-                raise ValueError(f"line {line} has no topic; pass one on the command line")
+                raise LineRefusedError(f"line {line} has no topic; pass one on the command line")
             unconfirmed.append(await put(topic, value, key=key, partition=partition, extras=extras))
             self._sent_count += 1
 

@@ -15,10 +15,11 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
+from cursus.cli.input import InputRecord, LineRefusedError
 from cursus.cli.output import print_message
 from cursus.client import (
     BrokerFailed,
@@ -37,10 +38,9 @@ from cursus.restore.positions_check import match_last_records
 from cursus.restore.records import MERGE_EVENTS_ADVICE
 from cursus.restore.source import RestoreError, Salvage, no_progress
 
-if TYPE_CHECKING:
-    from cursus.cli.produce import InputRecord
-
 _CONCURRENT_READS: Final = 16
+#: The producer refuses a higher version.
+_MAX_VERSION: Final = 2**64 - 1
 #: After these errors of a read, the broker may still accept the events.
 _CANNOT_READ: Final = (PermissionDenied, InvalidRequest, BrokerFailed)
 #: The key and the version of an event.
@@ -82,7 +82,7 @@ class _Topic:
         wanted: dict[bytes, set[int]] = defaultdict(set)
         for _, key, version, _ in events:
             last = self.versions.get(key, 0 if self._has_all_keys else None)
-            if last is None or version <= last:
+            if version <= (_MAX_VERSION if last is None else last):
                 wanted[key].add(version)
         stored: dict[_Place, EventContent] = {}
         unread = iter(wanted.items())
@@ -143,11 +143,11 @@ class _Renumberer:
         self._keys_with_saved_start: list[bytes] = []
 
     async def load(self, client: Client) -> None:
-        """Read the salvage. Raises ``ValueError`` unless the broker has its records."""
+        """Read the salvage. Raises ``LineRefusedError`` unless the broker has its records."""
         name, salvage = self._topic.name, self._options.salvage
         logs = [log for log in salvage.logs if log.topic == name]
         if not logs:
-            raise ValueError(f"{salvage.directory} has no topic {name}")
+            raise LineRefusedError(f"{salvage.directory} has no topic {name}")
         for log in logs:
             log.is_event_sourced = True
             versions = await log.scan((), no_progress)
@@ -159,7 +159,7 @@ class _Renumberer:
         ]
         if (await match_last_records(client, [name], last_records)).differences:
             text = f"{name} lacks the records of {salvage.directory}, so restore them first"
-            raise ValueError(f"{text}. {MERGE_EVENTS_ADVICE}")
+            raise LineRefusedError(f"{text}. {MERGE_EVENTS_ADVICE}")
 
     def look_up(self, key: bytes) -> tuple[int, int]:
         """Return the partition of an aggregate, and its last saved version."""
@@ -223,7 +223,7 @@ class EventChecker:
 
     async def prepare(
         self, chunk: Iterable[InputRecord | None], first_line: int
-    ) -> tuple[list[InputRecord | None], ValueError | None]:
+    ) -> tuple[list[InputRecord | None], LineRefusedError | None]:
         """Return the lines to send, and the error of the line after them, if it has a conflict.
 
         A line that is left out becomes ``None``.
@@ -251,7 +251,7 @@ class EventChecker:
                     lines[line] = None
             else:
                 text = f"{_describe_conflict(topic, event)}, so this line was not sent"
-                conflict = ValueError(f"{text}. {MERGE_EVENTS_ADVICE}")
+                conflict = LineRefusedError(f"{text}. {MERGE_EVENTS_ADVICE}")
                 lines = {number: item for number, item in lines.items() if number < line}
                 break
         for topic in stored:
@@ -285,13 +285,13 @@ class EventChecker:
         return list(renumbered.values())
 
     async def confirm(self) -> None:
-        """Raise ``ValueError`` if another writer has taken a version since :meth:`prepare`."""
+        """Raise ``LineRefusedError`` if another writer has just taken a version."""
         for topic, events in self._new_events.items():
             if await topic.has_other_records():
                 stored = await topic.read_stored(events)
                 for event in events:
                     if stored.get((event.key, event.version), event.content) != event.content:
-                        raise ValueError(
+                        raise LineRefusedError(
                             f"{_describe_conflict(topic, event)}. Another writer was faster, so "
                             "the broker has stored this line, but the aggregate ignores it"
                         )
@@ -338,13 +338,15 @@ class EventChecker:
     async def _open_for_renumbering(self, name: str, options: Renumbering) -> _Topic:
         definition = await self._client.topic(name)
         if not definition.event_sourcing:
-            raise ValueError(f"{name} is not an event topic, so it has no versions to continue")
+            raise LineRefusedError(
+                f"{name} is not an event topic, so it has no versions to continue"
+            )
         topic = _Topic(self._client, name, definition.partitions)
         self._renumberers[topic] = _Renumberer(topic, options)
         try:
             await self._renumberers[topic].load(self._client)
         except RestoreError as error:
-            raise ValueError("; ".join(error.args)) from None
+            raise LineRefusedError("; ".join(error.args)) from None
         return topic
 
 

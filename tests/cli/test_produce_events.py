@@ -39,9 +39,7 @@ def test_a_different_event_ends_the_input(produce, cursus, monkeypatch, is_store
     result = produce(*rest) if is_stored else produce(*first, *rest)
     line = 2 if is_stored else 4
     assert (result.status, consumed(cursus)) == (1, ["a", "b", "c"])
-    assert (
-        f"line {line}: aggregate ann of topic t has a different event with version 2" in result.err
-    )
+    assert result.err.startswith(f"error: line {line}: aggregate ann of topic t has a different")
     assert result.err.endswith(f"has not confirmed is line {line}\n")
 
 

@@ -33,9 +33,9 @@ from cursus.client.events import EventContent, content_of, read_events
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.recovery.event_order import MERGE_EVENTS_ADVICE
 from cursus.formats.recovery.positions import LastRecord
 from cursus.restore.positions_check import match_last_records
-from cursus.restore.records import MERGE_EVENTS_ADVICE
 from cursus.restore.source import RestoreError, Salvage, no_progress
 
 _CONCURRENT_READS: Final = 16

@@ -34,6 +34,7 @@ from cursus.client.errors import encoding_error
 from cursus.client.network import responses
 from cursus.console.terminal import format_quantity
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.event_order import MERGE_EVENTS_ADVICE
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.restore import columns
 from cursus.restore.columns import Digests, Fields
@@ -44,11 +45,6 @@ from cursus.wire.columnar.records import read_records
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
-#: The sentence for a refusal that an event topic with a second history can cause.
-MERGE_EVENTS_ADVICE: Final = (
-    "If the topic was deleted or truncated, and has got new events since, follow "
-    '"Merge saved and new events" in docs/runbook.md'
-)
 #: The fields of a consumer's record that a restore carries over.
 to_row: Final = attrgetter(*Content._fields)
 

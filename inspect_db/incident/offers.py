@@ -30,6 +30,7 @@ from cursus.console.shell import quote, quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.recovery import positions
+from cursus.formats.recovery.event_order import MERGE_EVENTS_ADVICE
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
@@ -70,10 +71,7 @@ _ADVICE: Final = {
     "settings": "This command saves them in salvage.json:",
 }
 _KINDS_SENT_BY_HAND: Final = frozenset({"truncated", "other_history", "more_records"})
-_ADVICE_FOR_PRECEDING: Final = (
-    "If you send them, they follow the newer records, and consumers reprocess them. "
-    f"Send only those that you need, with {_SEND}:"
-)
+_ADVICE_FOR_PRECEDING: Final = f"Send only those that you need, with {_SEND}:"
 
 
 def list_offers(
@@ -384,11 +382,14 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
     if may_fail_checksum(item.backup.plan.findings, item.topic):
         yield "In this topic, the backup differs from its checksum list, so records may be wrong."
     definitions = [it.manifest.by_name.get(item.topic) for it in (plan, item.backup.plan)]
-    if item.kind == "more_records" and any(it and it.event_sourcing for it in definitions):
+    is_event_sourced = any(it and it.event_sourcing for it in definitions)
+    if is_event_sourced and item.kind == "more_records":
         yield (
-            "The broker rejects a saved event whose version a newer event has taken, so let the "
+            "An aggregate ignores a saved event whose version a newer event has taken, so let the "
             "application append it as a new event."
         )
+    elif is_event_sourced and item.kind in _KINDS_SENT_BY_HAND:
+        yield f"{MERGE_EVENTS_ADVICE}."
     is_compacted = any(it and "compact" in it.policy.cleanup_policy for it in definitions)
     if is_compacted and item.kind in _KINDS_SENT_BY_HAND:
         yield (
@@ -407,3 +408,5 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
     if item.may_have_expired:
         hint = " (pass --config to check that, which may allow a recovery)"
         yield f"Retention may have removed them{'' if context.config else hint}."
+    if item.precedes_log or item.may_have_expired:
+        yield "If you send them, they follow the newer records, and consumers reprocess them."

@@ -11,6 +11,14 @@ restore would leave out.
 
 from __future__ import annotations
 
+from typing import Final
+
+#: What to do if saved events and those of the broker have the same versions.
+MERGE_EVENTS_ADVICE: Final = (
+    "If the topic was deleted or truncated, and has got new events since, follow "
+    '"Merge saved and new events" in docs/runbook.md'
+)
+
 
 class EventOrder:
     """Follows the events of one partition, in the order of its log."""

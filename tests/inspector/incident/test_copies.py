@@ -243,7 +243,10 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
     assert save(logs, backup, settings=week)[1] == RIDES
     if times == "kept":
         assert (judged.offers, judged.data_may_be_missing) == ((), True)
-        assert figures(verdict.verdict_json(judged)) == {("rides", "recoverable"): ("exact", 10)}
+        assert figures(verdict.verdict_json(judged)) == {
+            ("rides", "recoverable"): ("exact", 10),
+            ("notify", "never_read"): ("at_most", 2),  # it has passed them since the backup
+        }
     else:
         (offer,) = judged.offers
         assert (offer.kind, offer.records, judged.assessment.recovery_steps) == ("recovery", 10, ())
@@ -261,8 +264,8 @@ def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, bac
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
     assert (judged.data_may_be_missing, bool(judged.assessment.recovery_steps)) == (True, True)
-    assert [item.records for item in judged.offers] == [20]
-    assert not save(logs, backup, settings=week)[0].complete
+    # Now the groups prove it, because they have kept their epochs.
+    assert (judged.offers, save(logs, backup, settings=week)[1]) == ((), RIDES)
 
 
 def test_unread_records_that_no_named_copy_has_are_counted(logs, capsys):

@@ -261,13 +261,14 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
         with site.storage() as storage:
             assert storage.compact(topic, 0).records_removed == 20
     site.commit("early", topic, base)
-    site.commit("late", topic, base + 1)
+    site.commit("before_the_backup", topic, base + 6)
     if damage == "changed record":
         damage_after_a_backup(site, "o4")
     else:
         site.back_up("monday")
         for path in (site.logs / topic).glob(layout.segment_log(0, base)[:-3] + "*"):
             path.unlink()
+    site.commit("late", topic, base + 1)
     steps = site.ask()["way_out"]
     (reset,) = (step for step in steps if step["owner"])
     site.take({"way_out": steps[: steps.index(reset)]})

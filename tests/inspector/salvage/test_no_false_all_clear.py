@@ -158,7 +158,10 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
     assert verdict(directory, "--fill-from", backup)["answer"] == CLEAN  # it may have expired
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (found["answer"], kinds(found), found["offers"]) == (DOUBTFUL, ["missing"], [])
-    assert figures(found) == {("rides", "recoverable"): ("exact", 10)}
+    assert figures(found) == {
+        ("rides", "recoverable"): ("exact", 10),
+        ("notify", "never_read"): ("at_most", 2),  # it has passed them since the backup
+    }
     (command,) = (it["command"] for it in found["way_out"] if " recover " in (it["command"] or ""))
     words = shlex.split(command)
     assert run(words[1:]) == 0
@@ -170,7 +173,11 @@ def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, 
     remove(directory, FIRST, SECOND)
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (figures(found)["rides", "recoverable"], list_offers(found)) == (("exact", 20), [])
-    remove_checksums(directory)  # which have proven the backup's records
+    # The checksums have proven the backup's records, and so would the groups.
+    remove_checksums(directory)
+    with BlockingRuntime.start(str(directory)) as runtime:
+        for group in ("billing", "notify"):
+            runtime.storage.delete_group(group)
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (found["answer"], kinds(found)) == (DOUBTFUL, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)

@@ -8,16 +8,24 @@ from __future__ import annotations
 import os
 import stat
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from cursus import layout
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
-from cursus.replay.changed_records import find_changed_frames, may_hide_transaction, open_checksums
+from cursus.replay.changed_records import (
+    RECORD_CHANGED,
+    find_changed_frames,
+    may_hide_transaction,
+    open_checksums,
+)
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
+from cursus.replay.unmatched_segments import UnmatchedSegment, find_unmatched_segments
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
 
@@ -35,25 +43,14 @@ def keep_records(
 
     Raises :class:`KeepError`, ``StorageLockedError``, ``LogDirectoryError`` and ``OSError``.
     """
-    if is_unused_backup(log_dir):
-        raise KeepError(
-            f"{log_dir} is a backup, which must stay as it is. Restore it with `cursus replace`, "
-            "and keep the record in the broker's log directory"
-        )
-    with LogDirectory.at(log_dir) as evidence:  # a wrong directory must not get a lock file
-        owner = os.stat(os.path.join(log_dir, _list_segments(evidence, topic, partition)[0].path))
-        had_lock = evidence.get(layout.LOG_DIR_LOCK) is not None
-    with lock_log_directory(log_dir) as lock:
-        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
-            os.lchown(lock.path, owner.st_uid, owner.st_gid)
-        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
-            selected = _select(evidence, _list_segments(evidence, topic, partition), wanted)
-            if selected and may_hide_transaction(plan(evidence).findings, (topic, partition)):
-                raise KeepError(
-                    f"a transaction in {topic}/{partition} has no intact marker, so consumers "
-                    "would not get its records. No record was kept. Follow the steps of "
-                    "`inspect-db verdict`"
-                )
+    with _lock(log_dir, (topic, partition)) as evidence:
+        selected = _select(evidence, _list_segments(evidence, (topic, partition)), wanted)
+        if selected and may_hide_transaction(plan(evidence).findings, (topic, partition)):
+            raise KeepError(
+                f"a transaction in {topic}/{partition} has no intact marker, so consumers "
+                "would not get its records. No record was kept. Follow the steps of "
+                "`inspect-db verdict`"
+            )
         for ref, offsets in selected:
             _clear_guards(fs, os.path.join(log_dir, ref.checksums_path), ref.base, offsets)
         # Also without a change, because an earlier run may have been interrupted here.
@@ -61,11 +58,51 @@ def keep_records(
     return sum(len(offsets) for _, offsets in selected)
 
 
-def _list_segments(evidence: LogDirectory, topic: str, partition: int) -> list[SegmentRef]:
+def keep_unmatched_segments(fs: FileSystem, log_dir: str) -> list[UnmatchedSegment]:
+    """Durably delete the checksum files that no record passes, and return their segments.
+
+    Raises the same errors as :func:`keep_records`.
+    """
+    with _lock(log_dir) as evidence:
+        checked = plan(evidence)
+        segments = find_unmatched_segments(evidence, checked)
+        if not segments and any(it.code == RECORD_CHANGED for it in checked.findings):
+            raise KeepError(
+                "the changed records do not look like a mismatch of whole files, so no record was "
+                "kept. Follow the steps of `inspect-db verdict`"
+            )
+        # The clearest case goes last, so that a run after an interruption still finds the others.
+        for item in sorted(segments, key=lambda it: (bool(it.changed), it.failed)):
+            fs.unlink(os.path.join(log_dir, item.ref.checksums_path))
+        for topic in sorted({it.ref.topic for it in segments}):
+            fs.sync_directory(os.path.join(log_dir, topic))
+    return segments
+
+
+@contextmanager
+def _lock(log_dir: str, key: PartitionKey | None = None) -> Iterator[LogDirectory]:
+    """Lock and open a directory that has a log, of the partition ``key`` if that is given."""
+    if is_unused_backup(log_dir):
+        raise KeepError(
+            f"{log_dir} is a backup, which must stay as it is. Restore it with `cursus replace`, "
+            "and keep the record in the broker's log directory"
+        )
+    with LogDirectory.at(log_dir) as evidence:  # a wrong directory must not get a lock file
+        owner = os.stat(os.path.join(log_dir, _list_segments(evidence, key)[0].path))
+        had_lock = evidence.get(layout.LOG_DIR_LOCK) is not None
+    with lock_log_directory(log_dir) as lock:
+        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
+            os.lchown(lock.path, owner.st_uid, owner.st_gid)
+        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
+            yield evidence
+
+
+def _list_segments(evidence: LogDirectory, key: PartitionKey | None) -> list[SegmentRef]:
     refs = (files.ref for files in survey(evidence).segments if not files.ref.deleted)
-    if found := [it for it in refs if (it.topic, it.partition) == (topic, partition)]:
+    if found := [it for it in refs if key in {None, (it.topic, it.partition)}]:
         return found
-    raise KeepError(f"{evidence.log_dir} has no readable log of {topic}/{partition}")
+    of_partition = f" of {key[0]}/{key[1]}" if key else ""
+    raise KeepError(f"{evidence.log_dir} has no readable log{of_partition}")
 
 
 def _select(

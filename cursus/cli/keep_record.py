@@ -6,7 +6,7 @@ import re
 
 import click
 
-from cursus.backup.keep_records import KeepError, keep_records
+from cursus.backup.keep_records import KeepError, keep_records, keep_unmatched_segments
 from cursus.cli.output import print_wrapped
 from cursus.console.display import safe_line
 from cursus.console.terminal import format_quantity
@@ -15,13 +15,27 @@ from cursus.replay.verdict_text import describe_keeping
 from cursus.storage.disk.durable import real_file_system
 from cursus.storage.disk.locks import StorageLockedError
 
+_NEXT_STEP = "Run `inspect-db verdict` again before you start the broker."
+
 
 @click.command("keep-record")
 @click.argument("log_dir", type=click.Path())
-@click.argument("topic")
-@click.argument("partition", type=click.IntRange(0))
-@click.argument("offsets", metavar="OFFSET...", nargs=-1, required=True)
-def keep_record(log_dir: str, topic: str, partition: int, offsets: tuple[str, ...]) -> None:
+@click.argument("topic", required=False)
+@click.argument("partition", type=click.IntRange(0), required=False)
+@click.argument("offsets", metavar="[OFFSET]...", nargs=-1)
+@click.option(
+    "--unmatched",
+    is_flag=True,
+    help="Keep all records of every segment in which records fail their checksums and none "
+    "passes, and delete its .crc file. Pass only LOG_DIR.",
+)
+def keep_record(
+    log_dir: str,
+    topic: str | None,
+    partition: int | None,
+    offsets: tuple[str, ...],
+    unmatched: bool = False,
+) -> None:
     """Let the broker serve a record that has changed on disk.
 
     Consumers then get the changed bytes. The command discards the checksum of only that record,
@@ -34,20 +48,39 @@ def keep_record(log_dir: str, topic: str, partition: int, offsets: tuple[str, ..
     Example:
       cursus keep-record /var/lib/cursus orders 0 618
     """
-    wanted = [*map(_parse_range, offsets)]
     try:
-        count = keep_records(real_file_system(), log_dir, topic, partition, wanted)
+        if unmatched and topic is None:
+            _keep_segments(log_dir)
+        elif not unmatched and topic is not None and partition is not None and offsets:
+            _keep_offsets(log_dir, topic, partition, offsets)
+        else:
+            raise click.UsageError("pass either TOPIC, PARTITION and OFFSET, or --unmatched")
     except StorageLockedError:
         text = f"a broker or another command is using {log_dir}. Stop it first"
         raise click.ClickException(safe_line(text)) from None
     except (KeepError, LogDirectoryError, OSError) as error:
         raise click.ClickException(safe_line(str(error))) from None
-    if not count:
+
+
+def _keep_offsets(log_dir: str, topic: str, partition: int, offsets: tuple[str, ...]) -> None:
+    wanted = [*map(_parse_range, offsets)]
+    if not (count := keep_records(real_file_system(), log_dir, topic, partition, wanted)):
         print_wrapped("Nothing to do: these offsets are already unchecked.")
         return
     print_wrapped(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
     print_wrapped(describe_keeping(topic))
-    print_wrapped("Run `inspect-db verdict` again before you start the broker.")
+    print_wrapped(_NEXT_STEP)
+
+
+def _keep_segments(log_dir: str) -> None:
+    if segments := keep_unmatched_segments(real_file_system(), log_dir):
+        print_wrapped(
+            f"Discarded the checksums of {format_quantity(len(segments), 'segment')}. The broker "
+            "now serves their records unchecked."
+        )
+        print_wrapped(_NEXT_STEP)
+    else:
+        print_wrapped("Nothing to do: no record fails its checksum.")
 
 
 def _parse_range(text: str) -> range:

@@ -123,7 +123,7 @@ class ChangedRecords:
         states, slots = check_batch(self._file, batch)
         if self._on_checks:  # a slot that does not match may be that of another record
             self._on_checks(batch, states, slots.seconds * (states == INTACT))
-        self.checked += int(np.count_nonzero(states)) if batch.reachable else 0
+        self.checked += int(np.count_nonzero(states))
         failed = slots.select_failed(states)
         self._count += len(failed)
         for row, slot in islice(failed.items(), self._limit - len(self._frames)):

@@ -49,8 +49,13 @@ def arrange(
     # The step that asks for the decision on a gap already shows that command.
     shown_commands = {lay_out(step).command for step in assessment.recovery_steps} - {None}
     offers = [it for it in offers if it.kind != "kept_gap" or it.command not in shown_commands]
-    if text.recovers(assessment):  # so does the step that would leave a changed record out
-        offers = [it for it in offers if it.kind != "keep_record"]
+    # So do the steps that offer a choice about changed records.
+    offers = [
+        it
+        for it in offers
+        if it.kind not in {"keep_record", "trust_checksums"}
+        or not any(f"`{it.command}`" in step.text for step in assessment.recovery_steps)
+    ]
     notes = list(_point_to_placeholders(assessment))
     expects_loss = any(row.is_loss for row in assessment.impact)
     if (

@@ -14,7 +14,6 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
-from cursus.evidence.checksums import is_unused_backup
 from cursus.replay import startup
 from cursus.replay.changed_records import RECORD_CHANGED, may_hide_transaction
 from cursus.replay.changes.storage_state import PartitionKey
@@ -32,6 +31,8 @@ from inspect_db.incident.way_out import CommandContext
 
 #: A longer run of changed records is written as a range.
 _MAX_LISTED_OFFSETS: Final = 5
+#: Accompanies each `keep-record`, which acts without `--execute`.
+KEEPING_IS_FINAL: Final = "You cannot undo `keep-record`: it discards checksums for good."
 
 
 def add_choice(
@@ -48,12 +49,11 @@ def add_choice(
         return steps, ()
     them = "it" if count == 1 else "them"
     records = format_quantity(count, "changed record")
-    notes = [f"A recovery leaves out {records} without a copy.", *_list_costs_of_omitting(damage)]
+    notes = [f"A recovery leaves out {records} without a copy.", *list_costs_of_omitting(damage)]
     offers: tuple[Offer, ...] = ()
-    is_read_only = context.is_from_archive or is_unused_backup(context.log_dir)
-    if not (is_read_only or has_renames) and _does_keeping_help(damage, config):
+    if not (context.is_read_only or has_renames) and _does_keeping_help(damage, config):
         command = " && ".join(_format_command(damage, key, context) for key in without_copy)
-        costs = " ".join(dict.fromkeys(_list_costs_of_keeping(damage)))
+        costs = " ".join([*dict.fromkeys(_list_costs_of_keeping(damage)), KEEPING_IS_FINAL])
         notes += (
             f"To keep {them} and all offsets instead, run `{command}`, and then the verdict again.",
             costs,
@@ -67,7 +67,8 @@ def add_choice(
     return add_notes(steps, "build", "after", *notes), offers
 
 
-def _list_costs_of_omitting(damage: Damage) -> Iterator[str]:
+def list_costs_of_omitting(damage: Damage) -> Iterator[str]:
+    """Yield what follows if a recovery leaves out the changed records without a copy."""
     keys = damage.changed_without_copy
     if losses := [damage.losses[key] for key in keys if key in damage.losses]:
         yield "The later records get new offsets."
@@ -93,6 +94,8 @@ def _does_keeping_help(damage: Damage, config: StartupConfig | None) -> bool:
     evidence, plan = damage.salvage.evidence, damage.plan
     if any(may_hide_transaction(plan.findings, key) for key in damage.changed_without_copy):
         return False
+    if any(it.resized for it in damage.salvage.mismatch.confirmed_checksums):
+        return False  # these records are from another log
     changed = [it for it in plan.findings if it.code == RECORD_CHANGED]
     view = view_without(evidence, {f"{it.path.removesuffix('.log')}.crc" for it in changed}, ())
     kept, _ = separate_gaps(startup.plan(view, config, plan.as_of))

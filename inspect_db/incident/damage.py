@@ -111,6 +111,7 @@ class Damage:
         affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))
         affected.update(StoragePart(*key) for key in self.salvage.logs_with_lost_start)
         affected.update(StoragePart(*key) for key in scrub.repaired)
+        affected.update(StoragePart(*key) for key in self.salvage.mismatch.wrong_partitions)
         # A recovery leaves out a differing record if it also contradicts the journal.
         affected.update(StoragePart(item.topic, item.partition) for item in scrub.differences)
         affected.update(self._find_unchecked_partitions())
@@ -128,6 +129,7 @@ class Damage:
         """The records that do not match their checksums, each with the origin of its copy."""
         findings = (item for item in self.faults if item.code == RECORD_CHANGED)
         parts = find_involved_parts(findings, self.plan)
+        parts |= {StoragePart(*key) for key in self.salvage.mismatch.wrong_partitions}
         keys = (key for key in self.plan.partitions if key in parts and not self.is_orphan(key[0]))
         return {key: self.salvage.read_log(key).list_changed() for key in keys}
 

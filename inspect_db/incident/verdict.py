@@ -180,10 +180,12 @@ def assess_plan(
             *retention.warn_of_overdue_segments(evidence, plan, settings),
         )
     scans = [scan for item in plan.partitions.values() for scan in item.log.segments]
+    readable = sum(it.record_count + sum(run.records for run in it.unreachable) for it in scans)
+    checked = sum(it.checked_records for it in scans)
     judgement = replace(
         Judgement.of(plan),
-        checked_records=sum(it.checked_records for it in scans),
-        unchecked_records=sum(it.record_count - it.checked_records for it in scans),
+        checked_records=checked,
+        unchecked_records=readable - checked,
         assessment=assessment,
         offers=offers,
         behind_copy=behind_backup,
@@ -426,7 +428,9 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     yield from opening
     if checked := judgement.checked_records:
         total = checked + (judgement.unchecked_records or 0)
-        coverage = f"checksums cover {checked:,} of {format_quantity(total, 'record')}"
+        has_unreadable = any(it.lost or it.code == "file_unreadable" for it in judgement.findings)
+        noun = "readable record" if has_unreadable else "record"
+        coverage = f"checksums cover {checked:,} of {format_quantity(total, noun)}"
         yield from [f"{about_check}; {coverage}"] if is_brief else [about_check, f"  {coverage}"]
     else:
         yield about_check

@@ -20,6 +20,7 @@ from typing import Any, Final, Literal
 from cursus import layout
 from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
+from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
 from cursus.formats.metadata import access_risks
@@ -61,6 +62,11 @@ class CommandContext:
     is_from_archive: bool = False
     config: str | None = None
     same_topics: Sequence[str] = ()
+
+    @property
+    def is_read_only(self) -> bool:
+        """Is the directory an archive or a backup, which must stay as it is?"""
+        return self.is_from_archive or is_unused_backup(self.log_dir)
 
     @property
     def broker_option(self) -> str:

@@ -74,6 +74,9 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     caveats = tuple(warn_of_unproven_gaps(plan, whole, backup_plans))
     filled_ranges = {(item.topic, item.partition): item.filled for item in partitions}
     caveats += tuple(directory.warn_of_recreated_topics(filled_ranges.__getitem__))
+    mismatch = directory.mismatch
+    if any(it.ref.internal or directory.is_selected(it.ref.topic) for it in mismatch.segments):
+        caveats = (*mismatch.list_caveats(), *caveats)
     notes += caveats
     fallback = directory.consumers.fallback_offsets.safe
     return Report(

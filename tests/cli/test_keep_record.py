@@ -76,6 +76,8 @@ def test_a_refusal_changes_nothing(logs):
         ("orders 0 8", 1, "no changed record at offset 8"),
         ("orders 0 0-2", 1, "no changed record at offset 0"),
         ("orders 1 3", 1, "no readable log of orders/1"),
+        ("orders 0", 2, "pass either"),
+        ("orders 0 3 --unmatched", 2, "pass either"),
         ("orders 0 5-3", 2, "neither an offset nor a range"),
     ]:
         status, said = keep(logs, arguments)

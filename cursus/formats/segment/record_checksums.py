@@ -154,9 +154,9 @@ class Slots:
         states[rows[found != crc[rows]]] = CHANGED
         return states
 
-    def select_failed(self, states: States) -> dict[int, Slot]:
-        """Return the slots of the changed records, by row."""
-        rows = np.flatnonzero(states == CHANGED).tolist()
+    def select_failed(self, states: States, *, any_length: bool = False) -> dict[int, Slot]:
+        """Return the slots of the changed records by row. ``any_length`` adds resized ones."""
+        rows = np.flatnonzero(states != INTACT if any_length else states == CHANGED).tolist()
         return {row: slot for row in rows if (slot := self.at(row))}
 
     def encode_entries(self, positions: Int64s) -> bytes:

@@ -129,7 +129,8 @@ class Segment:
     ``ref`` describes the file, and ``number`` is its index in the log. The constructor does all the
     work: it scans the file, recovers records from the holes, and marks the doubtful ones.
     ``startup_scan`` is the result of the startup check for this file, which can save a search.
-    Without ``verify``, the checksum file is ignored.
+    Without ``verify``, the checksum file is ignored. If a backup has shown that the log
+    ``is_wrong``, a record with another length than its slot states has changed too.
     """
 
     def __init__(
@@ -142,12 +143,14 @@ class Segment:
         older_release: bool,
         startup_scan: SegmentScan | None,
         verify: bool = True,
+        is_wrong: bool = False,
     ) -> None:
         if startup_scan is not None and any(map(is_unwritten_tail, startup_scan.findings)):
             ref = replace(ref, size=startup_scan.end_position)  # these zeros never held a record
         self.evidence = evidence
         self.ref = ref
         self._is_older_release = older_release
+        self._is_wrong = is_wrong
         self.repaired_offsets: list[int] = []
         self.undecoded = self._undecoded_bytes = 0
         #: The end of each hole that has records of a later release.
@@ -297,7 +300,7 @@ class Segment:
             states, slots = check_batch(self._checksums, batch)
             # Both files of a segment can have been copied from another partition.
             extents["checked"] = is_own_partition & (states == INTACT)
-            for row, slot in slots.select_failed(states).items():
+            for row, slot in slots.select_failed(states, any_length=self._is_wrong).items():
                 extents["doubtful"][row] = True
                 self.failed_slots[int(columns.position[row])] = slot
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)

@@ -18,7 +18,7 @@ found in them. A *deleted* segment is one that retention has renamed but not yet
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import compress, repeat
 
@@ -76,10 +76,16 @@ class Log:
 
     ``trusted_extents`` are ordered by offset, and ``doubtful_extents`` may be corrupt. ``end`` is
     the log end offset, and ``gaps`` explains each offset below it that has no record.
+    ``wrong_logs`` are the paths of segments whose checksums a backup has confirmed.
     """
 
     def __init__(
-        self, evidence: Evidence, plan: Plan, key: PartitionKey, definition: TopicDefinition | None
+        self,
+        evidence: Evidence,
+        plan: Plan,
+        key: PartitionKey,
+        definition: TopicDefinition | None,
+        wrong_logs: Collection[str] = (),
     ) -> None:
         self.evidence = evidence
         self.plan = plan
@@ -103,6 +109,7 @@ class Log:
                 self.hwm,
                 older_release=self.is_older_release,
                 startup_scan=startup_scans.get(item.ref),
+                is_wrong=item.ref.path in wrong_logs,
             )
             for number, item in enumerate(self.files.segments)
         ]

@@ -37,7 +37,8 @@ def mend_plan(
         for offset, (record, _) in log.originals.items():
             extent = log.changed[offset].extent
             path = log.segments[extent.segment].ref.path
-            frames.setdefault(path, {})[extent.position] = encode_frame(record)
+            if len(frame := encode_frame(record)) == extent.length:  # or it has no place here
+                frames.setdefault(path, {})[extent.position] = frame
     if not frames:
         return plan
     mended = startup.plan(cast("Evidence", _MendedView(evidence, frames)), config, plan.as_of)

@@ -26,7 +26,9 @@ def list_keep_commands(verdict):
 
 def keep(site, verdict):
     (command,) = list_keep_commands(verdict)
-    assert any(f"`{command}`" in it["text"] for it in verdict["way_out"])
+    texts = [it["text"] for it in verdict["way_out"] if f"`{command}`" in it["text"]]
+    texts += (it["text"] for it in verdict["offers"] if it["command"] == command)
+    assert ["cannot undo" in it for it in texts] == [True, True]
     site.run(command)
     return site.ask()
 
@@ -62,6 +64,14 @@ def test_the_verdict_names_them_and_calls_none_gone(site, show, topic):
     assert ("leaves out 2 later events" in text) == (topic == "carts")
     text = text.replace("--allow-missing", "").replace("Keep the events after a lost one", "")
     assert not re.search("missing|lost", text), text
+
+
+def test_the_coverage_counts_the_records_after_damage(site, show):
+    site.send("first", LEDGER)
+    zero_frames(site.logs, "first", [1])
+    assert "checksums cover 8 of 8 readable records" in show()
+    verdict = json.loads(show("--json"))
+    assert (verdict["checked_records"], verdict["unchecked_records"]) == (8, 0)
 
 
 def test_keeping_is_not_offered_where_the_incident_would_go_on(site, show):

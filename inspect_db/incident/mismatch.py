@@ -30,6 +30,14 @@ _SEARCH: Final = PlannedStep(
     "Run `inspect-db verdict` again with `--fill-from BACKUP`, because a backup that matches the "
     "logs or the checksums decides. One from after the accident proves nothing.",
 )
+#: An archive or a backup must stay as it is, and `cursus replace` may refuse to install it.
+_WORK_ON_COPY: Final = PlannedStep(
+    "rerun", "Run `inspect-db verdict` on that copy, with the same options."
+).with_notes(
+    "before",
+    "Copy or unpack these files into a new directory, because the next steps may change them.",
+    f"If the copy has a file {layout.CHECKSUM_LIST}, delete that.",
+)
 
 
 def add_incident(incidents: Sequence[Incident], mismatch: Mismatch) -> tuple[Incident, ...]:
@@ -47,12 +55,13 @@ def add_discarding(
     if not mismatch.has_foreign_checksums or has_step(steps, "build", "install", "rerun"):
         return steps  # a recovery ignores them by itself, and the next verdict has this step
     if context.is_read_only:
-        return [_build_step_for_copy("To get the command that discards these checksums,")]
+        return [_WORK_ON_COPY]
     step = PlannedStep(
         "repair", "Discard these checksums.", _format_keep_command(mismatch, context)
     ).with_notes(
         "after",
         "The records and their offsets stay as they are.",
+        "If you need the overwritten logs that the checksums describe, look for a backup of them.",
         *(f"{it}." for it in mismatch.warn_of_keeping()),
         KEEPING_IS_FINAL,
     )
@@ -71,7 +80,7 @@ def build_choice(
 ) -> tuple[Sequence[PlannedStep], tuple[Offer, ...]]:
     """Return the steps that let the operator decide, and the commands of both ways."""
     if context.is_read_only:
-        return [_SEARCH, _build_step_for_copy("To choose between the logs and the checksums,")], ()
+        return [_SEARCH, _WORK_ON_COPY], ()
     if renames:  # `keep-record` goes by the names on disk
         return [STOP, way_out.build_rename_step(context, renames), way_out.RERUN_VERDICT], ()
     mismatch = damage.salvage.mismatch
@@ -102,15 +111,6 @@ def build_choice(
         Offer("trust_checksums", f"{recovering} Run this, and follow its steps:", recover),
     ]
     return [STOP, _SEARCH, decision], tuple(offers if new_dir else offers[:1])
-
-
-def _build_step_for_copy(purpose: str) -> PlannedStep:
-    """An archive or a backup must stay as it is."""
-    return PlannedStep(
-        "decide",
-        f"{purpose} install this copy with `cursus replace`, and run `inspect-db verdict` on the "
-        "broker's log directory.",
-    )
 
 
 def _list_evidence(mismatch: Mismatch, context: CommandContext) -> Iterator[str]:

@@ -215,6 +215,7 @@ REPLAY_ORDER = (
         "verdict_text",
         "offset_gaps",
         "record_counts",
+        "unmatched_segments",
         "unsynced_tail",
     },
 )

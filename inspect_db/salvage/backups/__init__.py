@@ -4,6 +4,8 @@ Start with ``copies``, which opens the backups. ``superseded`` sets aside those 
 earlier recovery. ``comparison`` decides whether the others hold the same logs, from the records
 that ``shared_records`` compares.
 
+``mismatch`` decides between a log and its checksums where no record passes.
+
 ``originals`` replaces the records that fail their checksums, ``backfill`` fills gaps, and ``scrub``
 chooses the right version of each differing record. ``from_copies`` chooses settings and groups, and
 ``policies`` collects the topics' policies. ``leftovers`` describes what remains only in a backup,

@@ -24,7 +24,7 @@ from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentS
 from cursus.replay.losses import RECORD_CHANGED as RECORD_CHANGED
 from cursus.replay.verdicts import startup_step_of_log
 
-#: What a running broker logs after the names of changed records.
+#: What a broker logs at startup after the names of changed records.
 CHANGED_ADVICE: Final = (
     "The broker does not serve a changed record, so consumers fail when they reach it. Run "
     "`inspect-db verdict` with --config, and with --fill-from for each backup, and follow its steps"

@@ -42,6 +42,8 @@ _OUTCOMES: Final = {
 def describe_refusal(code: str, fields: Mapping[str, str], message: str) -> str:
     """Return the text for a refusal. It quotes the broker's reason, which callers search."""
     details = {name: value for name, value in fields.items() if name != reasons.INVALID_FIELD}
+    if details.pop(reasons.CAUSE_FIELD, None):  # the reason names the place too
+        details = {name: details[name] for name in details if name not in reasons.PLACE_FIELDS}
     reason = " ".join(filter(None, (details.pop("reason", ""), message)))
     outcome = _OUTCOMES.get(details.pop("outcome", ""), "")
     if shortage := reasons.LOW_DISK_SPACE.search(reason):

@@ -38,6 +38,9 @@ MAX_SEPARATORS: Final = 1 << 16
 #: With ``probe=true``, a request only asks whether something exists. The response is the same, but
 #: the metrics do not count "not found" as an error. Upstream Cursus ignores the field.
 PROBE_FIELD: Final = "probe"
+#: With ``report_blocked=true``, a fetch fails at a transaction whose marker is lost, instead of
+#: returning no records. It is optional, because an error ends the consumers of other clients.
+REPORT_BLOCKED_FIELD: Final = "report_blocked"
 
 _MESSAGE: Final = "message="
 _WHITE_SPACE: Final = " \t\n\v\f\r"

@@ -16,6 +16,15 @@ from typing import Final
 #: has only the code of a failure for it (docs/spec/README.md, decision 102).
 INVALID_FIELD: Final = "invalid"
 
+# -- the fields of a fetch that damage has stopped (docs/spec/README.md, decision 111) ---------
+
+CAUSE_FIELD: Final = "cause"
+PLACE_FIELDS: Final = ("topic", "partition", "offset")
+RECORD_CHANGED: Final = "record_changed"
+RECORD_UNREADABLE: Final = "record_unreadable"
+MARKER_DAMAGED: Final = "marker_damaged"
+MARKER_LOST: Final = "marker_lost"
+
 # -- the message of a refused PUBLISH --------------------------------------------------------
 
 STALE_EPOCH: Final = "stale_producer_epoch"

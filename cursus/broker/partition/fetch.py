@@ -34,8 +34,9 @@ from cursus.formats.record import Record, decode
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.frames import RecordFrames, sliding_view
 from cursus.replay.checks.transaction_records import Decide
+from cursus.replay.verdict_text import LOST_MARKER
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.errors import ReadError
+from cursus.storage.errors import DamagedRecordError, ReadError
 from cursus.storage.log.read import Extent
 from cursus.storage.log.read_raw import read_raw
 from cursus.storage.log.segment_files import PartitionPaths
@@ -49,6 +50,14 @@ MIN_COLUMNAR_RECORDS: Final = 64
 
 #: Indexes of frames, in ascending order.
 _Rows = NDArray[np.intp]
+
+
+class BlockedError(ReadError):
+    """A read-committed fetch has reached a transaction that no marker will ever decide.
+
+    ``detail`` has the ``topic``, ``partition`` and ``offset``: that of the damaged record which may
+    be the marker, or else the first offset that cannot be read.
+    """
 
 
 class _Decoded(NamedTuple):
@@ -90,13 +99,15 @@ async def fetch(
     max_records: int,
     max_bytes: int,
     strict: bool = False,
+    report_blocked: bool = False,
 ) -> Fetched:
     """Fetch records from ``offset`` onwards. Return at least one record if any record is visible.
 
     ``committed`` hides uncommitted records and transaction markers. Raises ``ReadError`` with the
     code ``offset_out_of_range``, or with another code if the log is damaged. With ``strict``, a
     first record above ``max_bytes`` raises ``LargeRecordError``. ``journal_state_of`` returns the
-    state of a transaction in the journal.
+    state of a transaction in the journal. At a lost marker, the result is empty, unless
+    ``report_blocked`` asks for a :class:`BlockedError`.
     """
     log, visibility = partition.log, partition.visibility
     read_frames = partial(read_raw, max_records=max_records, max_bytes=max_bytes, strict=strict)
@@ -119,6 +130,8 @@ async def fetch(
                 visible_buffers.append(_without_rows(decoded.frames, hidden_rows))
         if not decoded_buffers and last_stable < hwm:
             await _fail_if_held_by_changed_record(partition, journal_state_of, last_stable)
+            if report_blocked:
+                _fail_if_marker_is_lost(partition, journal_state_of, last_stable)
         # If all records were hidden, read on.
         if visible_buffers or not decoded_buffers:
             return Fetched(visible_buffers, offset)
@@ -130,7 +143,30 @@ async def _fail_if_held_by_changed_record(
     """A changed record can leave a transaction undecided. Its consumers must not wait for ever."""
     later = [offset for offset in partition.log.list_changed_offsets() if offset >= last_stable]
     if later and partition.visibility.is_blocked(journal_state_of):
-        await partition.log.read(later[0], max_records=1)
+        try:
+            await partition.log.read(later[0], max_records=1)
+        except DamagedRecordError as error:
+            raise BlockedError(
+                error.code, error.message, path=error.path, position=error.position, **error.detail
+            ) from error
+
+
+def _fail_if_marker_is_lost(
+    partition: Partition, journal_state_of: Decide, last_stable: int
+) -> None:
+    def expect_commit(transactional_id: bytes, epoch: int) -> tuple[str, int] | None:
+        # Another broker may have logged the records of an open transaction. It can still commit.
+        state = journal_state_of(transactional_id, epoch)
+        return ("committing", state[1]) if state and state[0] == "open" else state
+
+    if partition.visibility.is_blocked(expect_commit):
+        topic, number = partition.key
+        text = (
+            f"committed records of topic {topic}, partition {number}, cannot be read from offset "
+            f"{last_stable} on, because the marker of a transaction is lost or contradicts the "
+            "journal; the operator must run `inspect-db verdict` and follow its steps"
+        )
+        raise BlockedError(LOST_MARKER, text, topic=topic, partition=number, offset=last_stable)
 
 
 def _read_and_decode(

@@ -13,13 +13,13 @@ offset 0 returns successive records. A group member that sends its generation ge
 asks for the same offset again, for example after its processing failed, it gets the same records.
 
 Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; docs/spec/README.md,
-decisions 43, 44, 46, 71, 79, 80 and 85.
+decisions 43, 44, 46, 71, 79, 80, 85 and 111.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -28,21 +28,24 @@ from weakref import ref
 
 from cursus import layout
 from cursus.broker.coordinator.group_membership import MAX_MEMBER_ID
-from cursus.broker.partition.fetch import Fetched, fetch
+from cursus.broker.partition.fetch import BlockedError, Fetched, fetch
 from cursus.broker.partition.partition import Partition
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.record import decode
 from cursus.formats.segment.frames import RecordFrames
 from cursus.formats.topic_pattern import topic_matches
+from cursus.replay.changed_records import RECORD_CHANGED
+from cursus.replay.verdict_text import LOST_MARKER
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
-from cursus.server.context.responses import refuse
+from cursus.server.context.responses import RefusalError, refuse
 from cursus.server.context.services import Services, require_access
 from cursus.server.context.session import CursorKey, Session
-from cursus.storage.errors import StoreError
+from cursus.storage.errors import DamagedRecordError, StoreError
 from cursus.storage.log.read_raw import LargeRecordError
-from cursus.wire.arguments import parse_signed, parse_unsigned
+from cursus.wire import reasons
+from cursus.wire.arguments import REPORT_BLOCKED_FIELD, parse_signed, parse_unsigned
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.columnar.stored_frames import (
     MIN_COLUMNAR_RECORDS,
@@ -88,6 +91,7 @@ class FetchArguments:
     max_records: int
     max_bytes: int
     reset_to_latest: bool
+    report_blocked: bool = False
 
     @property
     def is_pattern(self) -> bool:
@@ -129,6 +133,7 @@ def parse_fetch_arguments(
         max_records=max_records or MAX_RECORDS,
         max_bytes=MAX_FETCH_BYTES if max_records else DEFAULT_FETCH_BYTES,
         reset_to_latest=call.get("autoOffsetReset").lower() == "latest",
+        report_blocked=call.get(REPORT_BLOCKED_FIELD) == "true",
     )
 
 
@@ -260,7 +265,8 @@ async def _read_or_wait(
                 if records or services.loop.time() >= deadline or session.input_closed:
                     for partition in partitions:
                         require_readable(services, session, partition)
-                    return pages, await _encode_pages(services, arguments, pages)
+                    response = await encode_pages(services, arguments, partitions, offsets, pages)
+                    return pages, response
             except LargeRecordError as error:
                 # The first record does not fit into the reservation. Reserve its size and retry.
                 min_bytes = error.take_size()
@@ -376,6 +382,7 @@ async def _read_partitions(
                 arguments.read_committed,
                 records_left,
                 remaining_bytes,
+                report_blocked=arguments.report_blocked,
             )
         except LargeRecordError:
             if response_has_records:
@@ -398,6 +405,8 @@ async def fetch_page(
     read_committed: bool,
     max_records: int,
     max_bytes: int,
+    *,
+    report_blocked: bool = False,
 ) -> Fetched:
     """Read records of one partition, or none if ``offset`` is above the high watermark.
 
@@ -420,7 +429,10 @@ async def fetch_page(
             max_records=max_records,
             max_bytes=max_bytes,
             strict=True,
+            report_blocked=report_blocked,
         )
+    except (DamagedRecordError, BlockedError) as error:
+        raise _damage_error(error) from error
     except StoreError as error:
         if error.code == "offset_out_of_range":
             raise out_of_range_error(offset, partition) from error
@@ -430,17 +442,45 @@ async def fetch_page(
         raise refuse("command_failed", reason=f"topic '{log.topic}' {problem}") from error
 
 
+def _damage_error(error: DamagedRecordError | BlockedError) -> Exception:
+    """Create the error reply for a fetch that damage has stopped, with its cause and place."""
+    if isinstance(error, BlockedError):
+        cause = reasons.MARKER_LOST if error.code == LOST_MARKER else reasons.MARKER_DAMAGED
+    elif error.code == RECORD_CHANGED:
+        cause = reasons.RECORD_CHANGED
+    else:
+        cause = reasons.RECORD_UNREADABLE
+    fields = {name: error.detail[name] for name in reasons.PLACE_FIELDS}
+    return refuse("command_failed", reason=error.message, **fields, **{reasons.CAUSE_FIELD: cause})
+
+
 def out_of_range_error(offset: int, partition: Partition) -> Exception:
     """Create the error reply for a request whose offset is no longer in the log."""
     log = partition.log
     return refuse("OFFSET_OUT_OF_RANGE", requested=offset, earliest=log.log_start, latest=log.hwm)
 
 
-def _encode_pages(
-    services: Services, arguments: FetchArguments, pages: Sequence[Fetched]
-) -> Awaitable[Payload]:
+async def encode_pages(
+    services: Services,
+    arguments: FetchArguments,
+    partitions: Sequence[Partition],
+    offsets: Sequence[int],
+    pages: Sequence[Fetched],
+) -> Payload:
+    """Encode into one batch the ``pages`` that were read from ``offsets`` of the partitions."""
     blocks = [block for page in pages for block in page.runs]
-    return encode_records(services, arguments.topic, arguments.partition, blocks)
+    try:
+        return await encode_records(services, arguments.topic, arguments.partition, blocks)
+    except RefusalError:
+        # A record without a checksum is decoded only now, so the log has not seen its damage.
+        for partition, offset, page in zip(partitions, offsets, pages, strict=True):
+            try:
+                await partition.log.require_readable(offset, page.next)
+            except DamagedRecordError as error:
+                raise _damage_error(error) from error
+            except (StoreError, OSError):  # the records have been removed since the fetch
+                pass
+        raise
 
 
 async def encode_records(

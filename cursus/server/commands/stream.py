@@ -24,7 +24,7 @@ from cursus.server.commands.consume import (
     FetchArguments,
     RecordWaiter,
     choose_start_offset,
-    encode_records,
+    encode_pages,
     fetch_page,
     find_partitions,
     out_of_range_error,
@@ -149,25 +149,24 @@ class Stream:
         services = self._services
         arguments = self._arguments
         partition = self._partition
-        min_bytes = 0
+        offset, min_bytes = self._next_read_offset, 0
         while True:
             reserved = await reserve_memory(services, arguments.max_bytes, min_bytes)
             try:
                 page = await fetch_page(
                     services,
                     partition,
-                    self._next_read_offset,
+                    offset,
                     arguments.read_committed,
                     arguments.max_records,
                     reserved,
+                    report_blocked=arguments.report_blocked,
                 )
                 require_readable(services, self._session, partition)
                 self._next_read_offset = page.next
                 if not page.records:
                     return None
-                batch = await encode_records(
-                    services, arguments.topic, arguments.partition, page.runs
-                )
+                batch = await encode_pages(services, arguments, [partition], [offset], [page])
                 return batch, page.runs[-1].last_offset + 1
             except LargeRecordError as error:
                 # The first record does not fit into the reservation. Reserve its size and retry.

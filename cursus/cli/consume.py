@@ -176,13 +176,6 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
         require_reader()
 
 
-def _describe_other_members(consumer: Consumer) -> str:
-    """Say which partitions are assigned to other members of the consumer's group."""
-    held = consumer.held_by_others
-    which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
-    return f"other members of group {consumer.group} hold {which} of {consumer.topic}"
-
-
 @click.command(cls=Command)
 @click.argument("topic", shell_complete=complete_topic_names)
 @click.option(
@@ -263,6 +256,7 @@ def consume(
 
     async def work(client: Client) -> int:
         from cursus.client import Consumer
+        from cursus.client.consumer.warnings import describe_other_members
 
         initial_offsets: Literal["earliest", "latest"] | Mapping[int, int]
         if group is not None:
@@ -283,10 +277,6 @@ def consume(
         )
         remaining = sys.maxsize if count is None else count
         async with open_consumer(consumer):
-            if until and consumer.held_by_others and not consumer.assignment.partitions:
-                print_message(
-                    f"warning: {_describe_other_members(consumer)}; waiting until one becomes free"
-                )
             # With --until, the command ends by itself, and succeeds if it has written everything.
             get_many = consumer.get_many if until else partial(_wait_for_records, consumer)
             while remaining and (records := await get_many(max_records=remaining)):
@@ -294,9 +284,9 @@ def consume(
                     write_stdout(b"".join(map(format_record, records)))
                 remaining -= len(records)
             if until and remaining and consumer.held_by_others:
+                others = describe_other_members(group, topic, consumer.held_by_others)
                 print_message(
-                    f"warning: the output may be incomplete, "
-                    f"because {_describe_other_members(consumer)}. "
+                    f"warning: the output may be incomplete, because {others}. "
                     "A killed member keeps its partitions until its session times out; "
                     f"`cursus group describe {quote(str(group))}{format_connection_options()}` "
                     "lists the members"

@@ -236,7 +236,7 @@ _ZERO_NUMBERS: Final = (
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
-    """The offset of a record and a hash of its contents.
+    """The offset of a record, a hash of its key and value, and who has written it.
 
     After a reconnection, the consumer reads its last record again and compares the fingerprints. If
     they differ, the topic was truncated or recreated in the meantime.
@@ -244,12 +244,18 @@ class Fingerprint(msgspec.Struct, frozen=True):
 
     offset: int
     digest: int
+    producer: bytes = b""
+    sequence: int = 0
+
+    def has_contents_of(self, record: Record) -> bool:
+        """Does another record have the same key and value?"""
+        return self.digest == hash((record.value, record.key))
 
 
 def _make_fingerprint(
     offset: int, value: bytes, key: bytes, producer: bytes, sequence: int
 ) -> Fingerprint:
-    return Fingerprint(offset, hash((value, key, producer, sequence)))
+    return Fingerprint(offset, hash((value, key)), producer, sequence)
 
 
 class FetchedPage:

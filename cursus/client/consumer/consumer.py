@@ -11,8 +11,9 @@ commit.
 
 The membership has its own connection, so a heartbeat never waits for a fetch.
 
-After a restart of the broker, a consumer continues at the next offset. It stops when it is closed
-or when an error occurs. With ``until="end"``, it also stops at the end of the log.
+After a restart of the broker, a consumer continues at the next offset. It stops when it is closed,
+or after an error that no retry can solve (:mod:`cursus.client.consumer.read_errors` has the
+others). With ``until="end"``, it also stops at the end of the log.
 
 For example, the consumer has fetched offsets 0 to 99 of a partition, and the application is working
 on record 41. The partition's ``fetch_offset`` is then 100, its ``position`` is 42, and
@@ -47,7 +48,9 @@ from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
+from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
 from cursus.client.consumer.warnings import (
+    describe_other_members,
     offset_beyond_end_warning,
     pattern_warning,
     separate_commit_warning,
@@ -180,7 +183,7 @@ class Consumer:
         self.has_start = True
         #: Set by ``cursus offset reset``, which joins a group only to commit.
         self._only_commits = False
-        self._has_warned_of_commit = False
+        self._has_warned_of_commit = self._has_warned_of_waiting = False
         #: The first offsets of a group that this consumer has created, until they are committed.
         self._initial_offsets: dict[int, int] = {}
         self._new_group_deadline = 0.0
@@ -218,8 +221,10 @@ class Consumer:
             on_progress=self._state_changed.set,
         )
         self._commit_requested = asyncio.Event()
+        #: The error that has ended the consumer, and whether a read has raised it.
         self._error: BaseException | None = None
-        self._error_after_page: BrokerFailed | None = None
+        self._has_raised_error = False
+        self._read_errors = ReadErrors(self._partition_states.values(), self._state_changed.set)
         #: The tasks that commit offsets and look for new partitions.
         self._tasks: list[asyncio.Task[None]] = []
         #: The number of partitions that the topic had at the last refresh.
@@ -403,7 +408,7 @@ class Consumer:
         self.cursor.abandon()
 
     def _fail(self, error: BaseException) -> None:
-        """Store an error. It is raised the next time the application asks for records."""
+        """End the consumer with an error, which every further read raises."""
         if self._error is None:
             self._error = error
         self._stop_delivering()
@@ -498,6 +503,7 @@ class Consumer:
         else:
             commits = await self._fetch_committed(partitions)
         commits |= await self._commit_first_offsets(commits)
+        await self._restore_commits(commits)
         all_log_offsets = await self.client.offsets(self.topic) if gained else []
         for partition, committed in commits.items():
             state = self._partition_states.get(partition)
@@ -572,13 +578,30 @@ class Consumer:
         }
         owned = {key: offset for key, offset in self._initial_offsets.items() if key in commits}
         if any(owned.values()):
-            try:
-                await self._commit(owned, None)
-            except CursusError as error:
-                # A regression means that the application has just committed a later offset.
-                if not isinstance(error, CommitFenced) and error.code != "offset_regression":
-                    raise
+            await self._commit_after_join(owned)
         return owned
+
+    async def _restore_commits(self, commits: Mapping[int, int]) -> None:
+        """Commit again what the group has forgotten in a recovery, unless the records have moved.
+
+        The operator cannot restore the offsets of a group that has members.
+        """
+        states = [
+            state
+            for partition, state in self._partition_states.items()
+            if state.committed and state.last_fingerprint and commits.get(partition) == 0
+        ]
+        if states:
+            await run_pipelined(self._fetcher.truncation_check.check, states)
+            await self._commit_after_join({state.partition: state.committed for state in states})
+
+    async def _commit_after_join(self, offsets: Mapping[int, int]) -> None:
+        try:
+            await self._commit(offsets, None)
+        except CursusError as error:
+            # A regression means that the application has just committed a later offset.
+            if not isinstance(error, CommitFenced) and error.code != "offset_regression":
+                raise
 
     def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
         """Start fetching at ``position``, with a warning if that is beyond the log end."""
@@ -588,21 +611,22 @@ class Consumer:
                 self._topic_name, partition, position, log_offsets.latest, self._group_name
             )
             log.warning("%s", text)
-        self._start_fetcher(partition, position, log_offsets.latest if self._until_end else None)
+        self._start_fetcher(log_offsets, position)
 
-    def _start_fetcher(self, partition: int, position: int, end: int | None) -> None:
-        state = self._partition_states[partition] = PartitionState(partition, position, end)
+    def _start_fetcher(self, log_offsets: PartitionOffsets, position: int) -> None:
+        partition, end = log_offsets.partition, log_offsets.latest if self._until_end else None
+        state = PartitionState(partition, position, end, log_offsets)
         state.last_response_time = asyncio.get_running_loop().time()
+        self._partition_states[partition] = state
         self._fetchers[partition] = self._spawn_task(self._fetch(state))
 
     async def _fetch(self, state: PartitionState) -> None:
-        """Fetch a partition. If the broker cannot read on, the buffered records come first."""
-        try:
-            await self._fetcher.fetch(state)
-        except BrokerFailed as error:
-            await state.wait_for_capacity(1)
-            self._error_after_page = error
-            self._state_changed.set()
+        """Fetch a partition, and continue after an error if the application retries."""
+        while True:
+            try:
+                return await self._fetcher.fetch(state)
+            except RETRYABLE as error:
+                await self._read_errors.report(state, error)
 
     # -- records ---------------------------------------------------------------------------
 
@@ -717,13 +741,14 @@ class Consumer:
             raise ClientClosed("the consumer was not started", code="not_started")
         while not self._closed:
             if self._error is not None:
+                self._release_partitions_on_retry()
                 raise self._error
+            self._read_errors.retry()
             if self.cursor.has_records:
                 return True
-            if self._error_after_page is not None:
-                self._fail(self._error_after_page)
-                continue
             if (state := self._next_ready_partition()) is not None:
+                if not state.has_pages:
+                    raise self._read_errors.take(state)
                 state.open_page()
                 self.cursor.partition_state = state
                 return True
@@ -731,14 +756,34 @@ class Consumer:
                 item.at_end for item in self._partition_states.values()
             ):
                 break
+            self._warn_of_waiting()
             self._state_changed.clear()
             await self._state_changed.wait()
         return False
 
+    def _release_partitions_on_retry(self) -> None:
+        """Stop the heartbeats if the application keeps reading from a consumer that has ended.
+
+        Other members then get its partitions. After the first error, it may still want to commit.
+        """
+        if self._has_raised_error and self._membership is not None:
+            for task in self._membership.stop():
+                task.cancel()
+        self._has_raised_error = True
+
+    def _warn_of_waiting(self) -> None:
+        """Warn once if a read to the end cannot begin, because this member has no partition."""
+        if not self._until_end or self._partition_states or self._has_warned_of_waiting:
+            return
+        if (held := self.held_by_others) and not self.assignment.partitions:
+            self._has_warned_of_waiting = True
+            others = describe_other_members(self._group_name, self._topic_name, held)
+            log.warning("%s; waiting until one becomes free", others)
+
     def _next_ready_partition(self) -> PartitionState | None:
-        """Return a partition that has buffered records, in round-robin order."""
+        """Return a partition that has buffered records or an error, in round-robin order."""
         for partition, state in self._partition_states.items():
-            if state.has_pages:
+            if state.has_pages or (state.error and self._read_errors.is_due(state)):
                 if len(self._partition_states) > 1:
                     # Move it to the end of the dictionary, so that the others go first next time.
                     self._partition_states[partition] = self._partition_states.pop(partition)
@@ -974,7 +1019,7 @@ class Consumer:
         for state in states:
             committed = await self.client.committed(self.group, self.topic, state.partition)
             may_be_duplicated |= committed != state.committed
-            state.committed = committed
+            state.committed = committed or state.committed  # see _restore_commits()
         if may_be_duplicated:
             group, topic = self._group_name, self._topic_name
             text = (
@@ -1008,7 +1053,7 @@ class Consumer:
                 continue
             state.discard_buffered()
             replaced.append(task)
-            self._start_fetcher(partition, state.committed, state.stop_offset)
+            self._start_fetcher(state.first_seen, state.committed)
             self._partition_states[partition].last_fingerprint = state.last_fingerprint
         await cancel_and_wait(replaced)
 

@@ -25,8 +25,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from typing import Final, Literal, NamedTuple, Protocol, cast
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast
 
 from cursus.client.batches import FetchedPage
 from cursus.client.client import Client
@@ -41,6 +42,8 @@ from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailabl
 from cursus.client.network import responses
 from cursus.client.network.connection import BrokerConnection
 from cursus.client.network.requests import LazyConnection, encode_command
+from cursus.wire import reasons
+from cursus.wire.arguments import REPORT_BLOCKED_FIELD
 from cursus.wire.connection import STREAM_CONTROL
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -53,6 +56,7 @@ _LONG_POLL_SECONDS: Final = 20.0
 _MAX_CONNECTIONS: Final = 16
 #: Maximum number of buffered pages of such a partition.
 _MAX_PAGES: Final = 2
+_Result = TypeVar("_Result")
 
 
 class Source(Protocol):
@@ -227,7 +231,7 @@ class StreamSource:
             return self._decode_frame(frame, offset)
         except Unavailable as error:
             if error.code == "error":  # a stream gives no reason, but a poll does
-                fields = {**self._fields, "offset": offset, "batch": 1, "generation": 0}
+                fields = {**self._fields, "offset": offset, "generation": 0}
                 await self._client.ask(Command.CONSUME, fields)
             raise
 
@@ -272,12 +276,26 @@ class Fetcher:
         self.truncation_check = TruncationCheck(client, topic, self._group_name)
         self._shared_fetcher = SharedFetcher(client, topic)
         self._connection_count = 0
+        #: The partitions whose lost marker has been logged.
+        self._blocked: set[int] = set()
 
     async def fetch(self, state: PartitionState) -> None:
         """Fetch the records of a partition.
 
-        If ``state.stop_offset`` is set, stop at this offset. Raises a :class:`CursusError`.
+        If ``state.stop_offset`` is set, stop at this offset. Raises a :class:`CursusError`,
+        after which another call continues at the same offset.
         """
+        try:
+            await self._fetch_from_sources(state)
+        except BrokerFailed as error:
+            is_blocked = error.fields.get(reasons.CAUSE_FIELD) == reasons.MARKER_LOST
+            if not is_blocked or state.stop_offset is not None:
+                raise
+            log.warning("%s; the consumer waits there", error.fields.get("reason"))
+            self._blocked.add(state.partition)
+            await self._fetch_from_sources(state)
+
+    async def _fetch_from_sources(self, state: PartitionState) -> None:
         fields: dict[str, object] = {
             "topic": self._topic,
             "partition": state.partition,
@@ -285,6 +303,8 @@ class Fetcher:
             "member": self._group_name,
             "isolation": None if self._committed_only else "read_uncommitted",
         }
+        if self._committed_only and state.partition not in self._blocked:
+            fields[REPORT_BLOCKED_FIELD] = True
         if self._connection_count >= _MAX_CONNECTIONS:
             await self._fetch_shared(
                 SharedPollSource(self._client, fields, self._shared_fetcher, state), state
@@ -316,6 +336,10 @@ class Fetcher:
         Without an end offset, return as soon as a dedicated connection is available.
         """
         try:
+            if not state.at_end:  # the wait for a fetch slot can be long enough for a recovery
+                await self._retry_during_outage(
+                    state, partial(self.truncation_check.check_and_remember, state)
+                )
             while not state.at_end:
                 if state.stop_offset is None and self._connection_count < _MAX_CONNECTIONS:
                     return
@@ -330,10 +354,47 @@ class Fetcher:
         await self._shared_fetcher.close()
 
     async def _fetch_page(self, source: Source, state: PartitionState) -> FetchedPage | None:
-        """Add the next page to ``state``. Apply the reset policy if its offset is out of range."""
+        """Add the next page to ``state``."""
+        return await self._retry_during_outage(state, partial(self._try_fetch_page, source, state))
+
+    async def _retry_during_outage(
+        self, state: PartitionState, attempt: Callable[[], Awaitable[_Result]]
+    ) -> _Result:
+        """Repeat an attempt until the broker has been away for ``reconnect_timeout`` seconds."""
+        client = self._client
+        loop = asyncio.get_running_loop()
+        while True:
+            # The time in which a healthy broker held the long poll is no part of the outage.
+            long_poll_end = loop.time() + _LONG_POLL_SECONDS
+            outage_start, state.outage_start = state.outage_start, None
+            try:
+                return await attempt()
+            except WireError as error:
+                host = str(client.address)
+                raise BrokerFailed(error.message, code=error.code, host=host) from error
+            except CursusError as error:
+                is_transient = error.passing
+                if not is_transient:
+                    raise
+                if outage_start is None:
+                    outage_start = min(long_poll_end, loop.time())
+                state.outage_start = outage_start
+                if loop.time() - outage_start >= client.reconnect_timeout:
+                    raise
+                pause = client.backoff.next_delay_after(error)
+            finally:
+                state.was_requested = True
+            await asyncio.sleep(pause)
+
+    async def _try_fetch_page(self, source: Source, state: PartitionState) -> FetchedPage | None:
+        """Make one attempt. Apply the reset policy if the offset is out of range."""
         offset = state.fetch_offset
+        deadline = asyncio.get_running_loop().time() + _LONG_POLL_SECONDS + self._client.timeout
         try:
-            page, scanned = await self._request_page(source, state, offset)
+            page = await source.read_page(offset, deadline)
+            self._client.backoff.record_success()
+            await self._check_same_log(source, state, page)
+            scanned = await self._skip_markers(state, page)
         except Conflict as error:
             # The topic is being deleted or truncated. The check raises if the log is a new one.
             if error.code == LIFECYCLE_PENDING:
@@ -350,7 +411,7 @@ class Fetcher:
             return None
         except BrokerFailed:  # the broker has no error code for a log that is gone
             await self.truncation_check.check_topic()
-            await self.truncation_check.check_end(state)
+            await self.truncation_check.check_and_remember(state)  # a recovery may follow
             raise
         state.last_response_time = asyncio.get_running_loop().time()
         if state.fetch_offset == offset:  # otherwise seek() was called in the meantime
@@ -359,36 +420,6 @@ class Fetcher:
             state.mark_scanned(scanned)
             self._on_progress()
         return page
-
-    async def _request_page(
-        self, source: Source, state: PartitionState, offset: int
-    ) -> tuple[FetchedPage | None, int]:
-        """Return the next records and the offset after the markers that follow them.
-
-        If the broker is unreachable, try again.
-        """
-        client = self._client
-        loop = asyncio.get_running_loop()
-        outage_start = loop.time() + _LONG_POLL_SECONDS
-        while True:
-            try:
-                page = await source.read_page(
-                    offset, loop.time() + _LONG_POLL_SECONDS + client.timeout
-                )
-                client.backoff.record_success()
-                await self._check_same_log(source, state, offset, page)
-                return page, await self._skip_markers(state, page)
-            except WireError as error:
-                host = str(client.address)
-                raise BrokerFailed(error.message, code=error.code, host=host) from error
-            except CursusError as error:
-                is_transient = error.passing
-                # The time in which a healthy broker held the long poll is no part of the outage.
-                outage_start = min(outage_start, loop.time())
-                if not is_transient or loop.time() - outage_start >= client.reconnect_timeout:
-                    raise
-                pause = client.backoff.next_delay_after(error)
-            await asyncio.sleep(pause)
 
     async def _skip_markers(self, state: PartitionState, page: FetchedPage | None) -> int:
         """Return the offset after the transaction markers that follow a page.
@@ -413,18 +444,13 @@ class Fetcher:
         return offset
 
     async def _check_same_log(
-        self, source: Source, state: PartitionState, offset: int, page: FetchedPage | None
+        self, source: Source, state: PartitionState, page: FetchedPage | None
     ) -> None:
         """Raise an error if the log was replaced since the previous response."""
         is_empty = page is None or page.next_offset is None
         if source.reconnected:
-            await self.truncation_check.check(state)
-            # A log is recognised by a hash of the last record that was read. Nothing has been read
-            # yet, so remember the record before the start offset for the next check.
-            if state.last_fingerprint is None and is_empty and offset:
-                state.last_fingerprint = await self.truncation_check.read_fingerprint(
-                    state.partition, offset - 1
-                )
+            check = self.truncation_check
+            await (check.check_and_remember(state) if is_empty else check.check(state))
             source.reconnected = False
         elif is_empty and not isinstance(source, StreamSource):
             await self.truncation_check.check_end(state)

@@ -24,6 +24,7 @@ from cursus.client.client import Client
 from cursus.client.errors import (
     BrokerFailed,
     Conflict,
+    ConnectionFailed,
     CursusError,
     Fenced,
     NotFound,
@@ -245,7 +246,11 @@ class Membership:
         """Count an error, and raise it unless a retry or a rejoin can solve it."""
         self._client.counters["cursus.consumer.heartbeat.failed"] += 1
         is_transient = error.passing or isinstance(error, OutcomeUnknown)
-        if not (is_transient or _needs_rejoin(error)):
+        if isinstance(error, ConnectionFailed) and not is_transient:
+            # A stopped container can lose its host name. The fetchers report that error to the
+            # application, which may retry. A member without partitions has only this warning.
+            self._client.backoff.next_delay_after(error)
+        elif not (is_transient or _needs_rejoin(error)):
             raise error
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:

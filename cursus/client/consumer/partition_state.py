@@ -21,13 +21,25 @@ from collections import deque
 from collections.abc import Iterator
 
 from cursus.client.batches import FetchedPage, Fingerprint, Record
+from cursus.client.errors import CursusError
+from cursus.client.network.responses import PartitionOffsets
 
 
 class PartitionState:
-    """The progress in one partition. The docstring of the module explains the offsets."""
+    """The progress in one partition. The docstring of the module explains the offsets.
 
-    def __init__(self, partition: int, position: int, stop_offset: int | None = None) -> None:
+    ``first_seen`` has the offsets of the log when the consumer got the partition.
+    """
+
+    def __init__(
+        self,
+        partition: int,
+        position: int,
+        stop_offset: int | None = None,
+        first_seen: PartitionOffsets | None = None,
+    ) -> None:
         self.partition = partition
+        self.first_seen = first_seen or PartitionOffsets(partition, 0, 0, 0, 0)
         self.processed = self.position = self.committed = position
         self.fetch_offset = self.scanned_offset = position
         #: The position up to which this consumer has committed. Unlike ``committed``, it does not
@@ -36,6 +48,14 @@ class PartitionState:
         self.stop_offset = stop_offset
         self.at_end = stop_offset is not None and position >= stop_offset
         self.last_response_time = 0.0
+        #: Has a request for this partition ended, with or without a response?
+        self.was_requested = False
+        #: Since when the broker has not responded, or ``None``.
+        self.outage_start: float | None = None
+        #: Why the next records could not be fetched; see :mod:`cursus.client.consumer.read_errors`.
+        self.error: CursusError | None = None
+        self._error_cleared = asyncio.Event()
+        self._awaits_first_page = position < self.first_seen.latest
         #: Identifies the last fetched record, so that a truncated or recreated log is noticed.
         self.last_fingerprint: Fingerprint | None = None
         #: The records of the open page that the application has not received.
@@ -49,6 +69,26 @@ class PartitionState:
     def has_batch(self) -> bool:
         """Has the application received records that this consumer has not committed?"""
         return self.position != self._settled
+
+    @property
+    def is_owed_records(self) -> bool:
+        """Has the application yet to get the first page, or with a stop offset, any page?"""
+        if self.error is not None:
+            return False
+        if self.stop_offset is None:
+            return self._awaits_first_page
+        return self.has_pages or not self.at_end
+
+    async def hold_error(self, error: CursusError) -> None:
+        """Store the error of a fetch, and wait for :meth:`clear_error`."""
+        self.error, self._awaits_first_page = error, False
+        self._error_cleared.clear()
+        await self._error_cleared.wait()
+
+    def clear_error(self) -> None:
+        """Let the partition be fetched again."""
+        self.error = None
+        self._error_cleared.set()
 
     def settle(self, offset: int) -> None:
         """Note that the received records below ``offset`` need no commit any more."""
@@ -82,6 +122,7 @@ class PartitionState:
     def mark_scanned(self, offset: int) -> None:
         """Note that nothing is left to fetch below ``offset``."""
         self.scanned_offset = max(self.scanned_offset, offset)
+        self._awaits_first_page &= self.has_pages
         self.at_end |= self.stop_offset is not None and self.scanned_offset >= self.stop_offset
 
     async def wait_for_capacity(self, pages: int) -> None:
@@ -98,11 +139,13 @@ class PartitionState:
     def open_page(self) -> None:
         """Put the records of the first waiting page into ``undelivered``."""
         self._page_taken.set()
+        self._awaits_first_page = False
         self.undelivered = iter(self._pages.popleft().records(self.stop_offset))
 
     def seek(self, offset: int) -> None:
         """Continue at another offset, and discard the fetched records."""
         self.discard_buffered()
+        self.clear_error()
         if not self.has_batch:
             self._settled = offset
         self.processed = self.position = self._records_end = offset

@@ -6,10 +6,17 @@ as the old one. But one connection always reads one log. So the fetcher runs the
 first response on each connection, and the consumer runs them before it rejoins its group:
 
 - The log does not end before the last record that was read from it.
-- The lifecycle epoch of the topic, which counts its truncations, is the same.
+- The lifecycle epoch of the topic, which counts its truncations, has not grown.
 - The last record that was read is the same, unless retention or compaction has removed it.
 
-A *fingerprint* is the offset of a record and a hash of its contents.
+A *fingerprint* is the offset of a record, a hash of its contents, and its producer. Until the
+consumer has read a record, the checks use the fingerprint of another one, or else the first and
+last offset of the log.
+
+A recovery writes all topics again, under its own producer ID and with a new epoch. It also
+renumbers a partition that lacks any record, and the checks then fail. The others can be read on.
+
+Each request is sent once, because the callers retry, with their own time limits.
 
 Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 85.
 """
@@ -17,6 +24,7 @@ Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final
 
 from cursus.client.batches import FetchedPage, Fingerprint
@@ -24,17 +32,25 @@ from cursus.client.client import Client
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.errors import BrokerFailed, Conflict, NotFound
 from cursus.client.network import responses
+from cursus.client.network.requests import encode_command
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.wire.frame import Command
 
 #: The error code for every request while the topic is being deleted or truncated.
 LIFECYCLE_PENDING: Final = "topic_lifecycle_pending"
 _RETRY_SECONDS: Final = 0.05
+#: After a recovery, the last record must differ from this many records before it.
+_DISTINCT_RECORDS: Final = 1000
+_PEEK_RECORDS: Final = 100
 
 
 def log_replaced_error(client: Client, topic: str) -> NotFound:
     """Return the error for a log that is not the one that the consumer was reading."""
     topic = client.shared.get_sent_name("topic", topic)
-    text = f"topic {topic} was deleted or truncated while it was read; start a new consumer"
+    text = (
+        f"topic {topic} was deleted or truncated while it was read, or a recovery has changed its "
+        "offsets; start a new consumer"
+    )
     return NotFound(text, code="removed", host=str(client.address))
 
 
@@ -53,14 +69,55 @@ class TruncationCheck:
 
     async def check(self, state: PartitionState) -> None:
         """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
-        last = state.last_fingerprint
-        if last is None:
+        if (last := state.last_fingerprint) is not None:
+            await self.check_end(state)
+            current = await self.read_fingerprint(state.partition, last.offset)
+            if current is not None and current != last:
+                if not await self._is_recovered_in_place(state.partition, last, current):
+                    raise log_replaced_error(self._client, self._topic)
+                if state.last_fingerprint is last:
+                    state.last_fingerprint = current
+        elif state.fetch_offset and state.was_requested:
+            seen = state.first_seen
+            for item in await self._list_offsets(state):
+                if item.earliest < seen.earliest or item.leo < seen.latest:
+                    raise log_replaced_error(self._client, self._topic)
+        else:  # no record can be skipped, or the consumer has only just seen the log
             return
-        await self.check_end(state)
-        current = await self.read_fingerprint(state.partition, last.offset)
-        if current is not None and current != last:
-            raise log_replaced_error(self._client, self._topic)
         await self.check_topic()
+
+    async def _is_recovered_in_place(
+        self, partition: int, last: Fingerprint, current: Fingerprint
+    ) -> bool:
+        """Is ``current`` the copy that a recovery has made of ``last``, at the same offset?
+
+        A recovery moves records only to lower offsets. So if an earlier record has the same
+        contents, that may be the copy, and ``current`` a record that the consumer has not read.
+        """
+        if current.producer != RESTORE_PRODUCER.encode() or current.digest != last.digest:
+            return False
+        offset = max(0, last.offset - _DISTINCT_RECORDS)
+        while offset < last.offset:
+            page = await self.peek(
+                partition, offset, count=min(last.offset - offset, _PEEK_RECORDS)
+            )
+            if page is None or page.next_offset is None:
+                return False
+            if any(map(last.has_contents_of, page.records(last.offset))):
+                return False
+            offset = page.next_offset
+        return True
+
+    async def check_and_remember(self, state: PartitionState) -> None:
+        """Check the log. If the consumer has read no record, get a fingerprint for the next check.
+
+        The record before the start offset is best, because later ones can move without harm.
+        """
+        await self.check(state)
+        if state.fetch_offset:
+            for end in dict.fromkeys((state.fetch_offset, state.first_seen.latest)):
+                if state.last_fingerprint is None and end:
+                    state.last_fingerprint = await self.read_fingerprint(state.partition, end - 1)
 
     async def check_topic(self) -> None:
         """Check only that the topic exists and has not been truncated.
@@ -72,24 +129,35 @@ class TruncationCheck:
         deadline = loop.time() + self._client.timeout
         while epoch is None:
             try:
-                epoch = (await self._client.topic(self._topic)).lifecycle_epoch
+                response = await self._ask(Command.METADATA, {})
+                epoch = responses.parse_definition(response).lifecycle_epoch
             except NotFound as error:
                 raise log_replaced_error(self._client, self._topic) from error
             except Conflict as error:
                 if error.code != LIFECYCLE_PENDING or loop.time() > deadline:
                     raise
                 await asyncio.sleep(_RETRY_SECONDS)
-        if self.epoch not in {None, epoch}:
-            raise log_replaced_error(self._client, self._topic)
+        if self.epoch is not None:
+            if epoch > self.epoch:
+                raise log_replaced_error(self._client, self._topic)
+            self.epoch = epoch  # a lower one belongs to a new log, which the fingerprints judge
 
     async def check_end(self, state: PartitionState) -> None:
         """Check only the end of the log, which reads no record."""
         last = state.last_fingerprint
         if last is not None:
-            fields = {"topic": self._topic, "partition": state.partition}
-            offsets = responses.parse_offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
-            if any(item.leo <= last.offset for item in offsets):  # leo: log end offset
-                raise log_replaced_error(self._client, self._topic)
+            for item in await self._list_offsets(state):
+                if item.leo <= last.offset:  # leo: log end offset
+                    raise log_replaced_error(self._client, self._topic)
+
+    async def _list_offsets(self, state: PartitionState) -> list[responses.PartitionOffsets]:
+        fields = {"partition": state.partition}
+        return responses.parse_offsets(await self._ask(Command.LIST_OFFSETS, fields))
+
+    async def _ask(self, command: Command, fields: Mapping[str, object]) -> bytes:
+        payload = encode_command(command, {"topic": self._topic, **fields})
+        deadline = asyncio.get_running_loop().time() + self._client.timeout
+        return await self._client.shared.ask(command, payload, deadline)
 
     async def read_fingerprint(self, partition: int, offset: int) -> Fingerprint | None:
         """Return the fingerprint of the record at an offset, or ``None`` if there is none."""
@@ -99,11 +167,11 @@ class TruncationCheck:
 
     async def peek(self, partition: int, offset: int, count: int) -> FetchedPage | None:
         """Return up to ``count`` records, also markers, or ``None`` if they cannot be read."""
-        fields: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
+        fields: dict[str, object] = {"partition": partition, "offset": offset}
         fields |= {"group": self._group_name, "member": self._group_name, "generation": 0}
         fields |= {"isolation": "read_uncommitted", "batch": count}
         try:
-            return FetchedPage(await self._client.ask(Command.CONSUME, fields), self._topic)
+            return FetchedPage(await self._ask(Command.CONSUME, fields), self._topic)
         except Conflict as error:
             if error.code != "OFFSET_OUT_OF_RANGE":
                 raise

@@ -7,6 +7,8 @@ Source: docs/client-reference.md.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from cursus.client.network.responses import GroupStatus
 from cursus.client.refusal_text import GROUP_PER_TOPIC
 from cursus.client.transaction import OpenTransaction
@@ -24,6 +26,12 @@ def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -
         f"move its consumers to a new group: cursus group register NEW {quote(group.topic_name)} "
         f"&& cursus offset reset NEW --from-group {quote(group.group_name)} --execute"
     )
+
+
+def describe_other_members(group: str | None, topic: str, held: Sequence[int]) -> str:
+    """Say which partitions are assigned to other members of a consumer's group."""
+    which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
+    return f"other members of group {group} hold {which} of {topic}"
 
 
 def pattern_warning(group: GroupStatus, topic: str) -> str:

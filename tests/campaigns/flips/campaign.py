@@ -146,16 +146,7 @@ async def _check_reads(
                     is_cut = (
                         "hwm_checkpoint_ahead_of_log" in codes and min(missed, default=-1) >= first
                     )
-                    is_blocked = (
-                        {"hwm_checkpoint_ahead_of_log", "txn_record_unresolved"} <= codes
-                        and reader.committed_only
-                        and records == due[: len(records)]
-                        and _find_marker(store, reader.topic, missed[0]) >= first
-                    )
-                    if not (
-                        InFlips.REPORTED_GAP.applies(is_cut)
-                        or InFlips.MARKER_IN_GAP.applies(is_blocked)
-                    ):
+                    if not InFlips.REPORTED_GAP.applies(is_cut):
                         violations.append(f"{who} silently misses {missed}")
                 elif codes == {"record_changed"} and not reader.aggregate:
                     denied = [it for it in missed if it < first or start > damage.offsets[-1]]
@@ -168,10 +159,6 @@ def _list_markers(store: Store, topic: str) -> list[int]:
     """The transactions do not overlap, so each begins after the previous marker."""
     records = records_in(store.files).items()
     return [it.offset for at, it in records if at[0] == topic and it.is_control]
-
-
-def _find_marker(store: Store, topic: str, offset: int) -> int:
-    return min(it for it in _list_markers(store, topic) if it > offset)
 
 
 def _is_undecided(store: Store, reader: Reader, changed: int, denied: int) -> bool:

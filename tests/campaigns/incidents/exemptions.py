@@ -45,8 +45,6 @@ class InSalvage(Exemption):
 class InFlips(Exemption):
     REPORTED_GAP = "a reader passes a gap, because the start has cut the log and reported that loss"
     UNDECIDED = "committed reads fail from a transaction on, because its marker has changed"
-    # docs/failures.md, "Limits of a gap"
-    MARKER_IN_GAP = "committed reads end before a transaction whose marker is reported as lost"
 
 
 class InPairs(Exemption):

@@ -12,6 +12,7 @@ from server.running import RunningBroker
 from client.help import run
 from cursus.client import Client, Consumer, Producer
 from cursus.formats.metadata import journal as tj
+from cursus.wire.frame import Command
 
 NOW = 1_790_000_000 * 10**9
 
@@ -69,3 +70,35 @@ def test_reading_ends_behind_a_marker_beside_a_producer(
 
     with RunningBroker(tmp_path / "logs") as broker:
         run(main())
+
+
+def test_an_open_transaction_is_no_error(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with Client(f"127.0.0.1:{broker.port}") as client, Producer(client) as producer:
+            await client.create_topic("t", 1)
+            async with client.transaction("pay") as transaction:
+                await transaction.send("t", "open")
+                await producer.send("t", "plain")
+                async with Consumer(client, "t", until="end") as consumer:
+                    assert [record.value async for record in consumer] == [b"plain"]
+
+    with RunningBroker(tmp_path / "logs") as broker:
+        run(main())
+
+
+def test_a_member_without_a_partition_warns_once(tmp_path: Path, caplog) -> None:
+    async def main() -> None:
+        async with Client(f"127.0.0.1:{broker.port}") as client:
+            await client.create_topic("t", 1)
+            # The broker gives the partition to the member with the first name.
+            await client.ask(Command.JOIN_GROUP, {"topic": "t", "group": "g", "member": "!"})
+            async with Consumer(client, "t", group="g", until="end") as consumer:
+                for _ in range(2):
+                    with pytest.raises(TimeoutError):
+                        await consumer.get(0.01)
+
+    with RunningBroker(tmp_path / "logs") as broker:
+        run(main())
+    assert [it.getMessage() for it in caplog.records if it.name == "cursus.client"] == [
+        "other members of group g hold partition 0 of t; waiting until one becomes free"
+    ]

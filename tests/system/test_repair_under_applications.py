@@ -1,0 +1,143 @@
+"""The guide's retry loop keeps running while an operator follows the steps of a verdict."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+
+import pytest
+from server.running import wait_for
+from support.operator_site import make_names
+
+from cursus.client import NotFound, sync
+from system.test_guide import find_example
+
+pytestmark = pytest.mark.slow
+GROUPS = ("asyncio", "blocking")
+
+
+@contextmanager
+def applications(site):
+    """Run the loop with each client, in a group of that name."""
+    address = site.environment["CURSUS_BROKER"]
+    example = find_example("client.md", "async def follow", address)
+    running = []
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        for group in GROUPS:
+            client = stack.enter_context(sync.Client(address, reconnect_timeout=0.1))
+            options = {"group": group, "commit": 0.05, "heartbeat": 0.1}
+            consumer = stack.enter_context(sync.Consumer(client, "first", **options))
+            app, scope = SimpleNamespace(values=[], errors=[], client=client, group=group), {}
+            is_blocking = group == "blocking"
+            exec(
+                example.replace("async ", "").replace("await ", "") if is_blocking else example,
+                scope,
+            )
+            scope["logging"] = SimpleNamespace(warning=lambda _, it, app=app: app.errors.append(it))
+
+            def handle(record, app=app):
+                app.values.append(record.value.decode())
+
+            if is_blocking:
+                app.loop = pool.submit(scope["follow"], consumer, handle)
+            else:
+                work = scope["follow"](consumer.inner, handle)
+                app.loop = asyncio.run_coroutine_threadsafe(work, client.portal.loop)
+            running.append(app)
+        yield running
+
+
+def publish(site, topic, values):
+    site.run(f"printf '%s\\n' {' '.join(values)} | cursus produce {topic}")
+
+
+def damage(site, topic, value):
+    (path,) = site.logs.glob(f"{topic}/*.log")
+    head, _, tail = path.read_bytes().rpartition(value)
+    with path.open("r+b") as file:
+        file.write(head + value.upper() + tail)
+
+
+def recover(site, before_reset=lambda: None):
+    """Take the verdict's steps. The reset of the offsets refuses the groups that have members."""
+    site.run("systemctl stop cursus")
+    commands = [step["command"] for step in site.ask()["way_out"] if step["command"]]
+    assert any(command.startswith("cursus replace") for command in commands)
+    for command in commands:
+        if command.startswith("cursus offset reset"):
+            before_reset()
+            site.run(command, allowed=(0, 1, 3))
+            return
+        site.run(command)
+    raise AssertionError(f"no step restores the offsets: {commands}")
+
+
+def test_an_application_lives_through_a_stop_and_the_recovery_of_another_topic(site):
+    ledger = make_names("order-", 30)
+    site.truncate("first")  # a recovery resets the epoch that counts this
+    site.create("other")
+    site.send("other", make_names("other-", 5))
+    site.commit("idle", "other", 4)
+    site.run("systemctl start cursus")
+    publish(site, "first", ledger[:10])
+    with applications(site) as apps:
+
+        def wait_for_commits(offset):
+            wait_for(
+                lambda: all(it.client.committed(it.group, "first", 0) == offset for it in apps)
+            )
+
+        wait_for_commits(10)
+        site.run("systemctl stop cursus")
+        wait_for(lambda: all(app.errors for app in apps))
+        site.run("systemctl start cursus")
+        publish(site, "first", ledger[10:20])
+        wait_for_commits(20)
+
+        damage(site, "other", b"other-1")
+        recover(site, lambda: wait_for_commits(20))
+        assert site.read("other", "idle") == ["other-4"]
+        publish(site, "first", ledger[20:])
+        wait_for_commits(30)
+        assert [app.values for app in apps] == [ledger, ledger]
+    assert [app.loop.result(60) for app in apps] == [None, None]
+
+
+@pytest.mark.parametrize("has_read", [True, False])
+def test_an_application_stops_when_a_recovery_has_shifted_its_offsets(site, has_read):
+    """It stands at a changed record. The recovery drops that one, and one that it has passed."""
+    ledger = make_names("order-", 10)
+    site.send("first", ledger)
+    for group in GROUPS:
+        site.commit(group, "first", 3 if has_read else 5)
+    damage(site, "first", b"order-1")
+    damage(site, "first", b"order-5")
+    site.run("systemctl start cursus")
+    with applications(site) as apps:
+        wait_for(lambda: all(app.errors for app in apps))
+        wait_for(lambda: all(it.client.committed(it.group, "first", 0) == 5 for it in apps))
+
+        def end_applications():
+            for app in apps:
+                assert isinstance(app.loop.exception(60), NotFound)
+                app.client.close()
+
+        recover(site, end_applications)
+    for app in apps:
+        received = app.values + site.read("first", app.group)
+        assert received == (ledger[3:5] if has_read else []) + ledger[6:]
+
+
+def test_an_equal_record_at_the_same_offset_does_not_hide_a_shift(site):
+    site.send("first", ["lost", "on", "off", "on", "bad", "on", "off"])
+    for group in GROUPS:
+        site.commit(group, "first", 1)
+    damage(site, "first", b"lost")
+    damage(site, "first", b"bad")
+    site.run("systemctl start cursus")
+    with applications(site) as apps:
+        wait_for(lambda: all(app.errors for app in apps))
+        recover(site)
+        for app in apps:
+            assert isinstance(app.loop.exception(60), NotFound)
+            assert app.values == ["on", "off", "on"]

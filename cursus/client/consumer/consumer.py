@@ -66,6 +66,7 @@ from cursus.client.errors import (
     NotFound,
     OutcomeUnknown,
     TransactionAborted,
+    convert_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.network.requests import run_pipelined
@@ -741,8 +742,7 @@ class Consumer:
             raise ClientClosed("the consumer was not started", code="not_started")
         while not self._closed:
             if self._error is not None:
-                self._release_partitions_on_retry()
-                raise self._error
+                raise self._take_final_error(self._error)
             self._read_errors.retry()
             if self.cursor.has_records:
                 return True
@@ -761,15 +761,19 @@ class Consumer:
             await self._state_changed.wait()
         return False
 
-    def _release_partitions_on_retry(self) -> None:
-        """Stop the heartbeats if the application keeps reading from a consumer that has ended.
+    def _take_final_error(self, error: BaseException) -> BaseException:
+        """Return the error for a read from a consumer that has ended.
 
-        Other members then get its partitions. After the first error, it may still want to commit.
+        After the first such read, the application may still commit. If it reads again instead,
+        stop the heartbeats, so that other members get the partitions, and end its retry loop.
         """
-        if self._has_raised_error and self._membership is not None:
+        is_retry, self._has_raised_error = self._has_raised_error, True
+        if is_retry and self._membership is not None:
             for task in self._membership.stop():
                 task.cancel()
-        self._has_raised_error = True
+        if is_retry and isinstance(error, RETRYABLE):
+            return convert_error(error, CursusError, "the consumer has ended, so start a new one")
+        return error
 
     def _warn_of_waiting(self) -> None:
         """Warn once if a read to the end cannot begin, because this member has no partition."""

@@ -8,7 +8,7 @@ from server.running import RunningBroker, free_port, wait_for
 
 from client.help import run
 from cursus import client as asyncio_client
-from cursus.client import ConnectionFailed, NotFound
+from cursus.client import BrokerFailed, ConnectionFailed, CursusError, NotFound
 from cursus.client.consumer import read_errors
 from cursus.client.network.address import dial
 from cursus.client.sync import Client, Consumer, Producer
@@ -165,3 +165,14 @@ def test_a_second_loop_over_the_official_consumer_continues(brokers):
             for record in consumer:
                 assert record.payload == "after"
                 consumer.close()
+
+
+def test_an_error_that_has_ended_the_consumer_ends_a_retry_loop(brokers):
+    brokers.write([])
+    with brokers.serve(), Client(brokers.address) as client, Consumer(client, "t") as consumer:
+        client.portal.loop.call_soon_threadsafe(consumer.inner._fetchers[0].cancel)
+        with pytest.raises(BrokerFailed):
+            consumer.get(60)
+        with pytest.raises(CursusError, match="the consumer has ended") as raised:
+            consumer.get(60)
+    assert type(raised.value) is CursusError

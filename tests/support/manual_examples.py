@@ -20,3 +20,10 @@ def examples(page: Path) -> list[tuple[str, str | None]]:
         elif found and found[-1][1] is None:
             found[-1] = (found[-1][0], text)
     return found
+
+
+def find_example(page: str, word: str, address: str) -> str:
+    """The only Python block of a page in ``docs`` with this word, for the broker at ``address``."""
+    blocks = BLOCK.findall((Path(__file__).resolve().parents[2] / "docs" / page).read_text("utf-8"))
+    (example,) = (text for kind, text in blocks if kind == "python" and word in text)
+    return example.replace("localhost:9000", address)

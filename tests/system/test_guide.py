@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from server.running import RunningBroker
 from support.broker_process import BrokerProcess
+from support.manual_examples import find_example
 
 from cursus.client import Extras, TransactionAborted, sync
 from cursus.testing import Broker
@@ -158,12 +159,6 @@ def test_the_exactly_once_loop_survives_a_failure_in_the_middle(tmp_path, failur
             assert client.committed("notify", "ledger", 0) == (100 if status else 250)
         notices = [b"%d: order %d" % (number % 7, number) for number in range(250)]
         assert printed_by(example) == f"250\n{notices}\n"
-
-
-def find_example(page: str, word: str, address: str) -> str:
-    examples = EXAMPLE.findall(PAGE.with_name(page).read_text("utf-8"))
-    (example,) = (text for text, _ in examples if word in text)
-    return example.replace("localhost:9000", address)
 
 
 def read_all(client: sync.Client, topic: str) -> list:

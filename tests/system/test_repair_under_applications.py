@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 from server.running import wait_for
+from support.lost_data import cut
+from support.manual_examples import find_example
 from support.operator_site import make_names
 
 from cursus.client import NotFound, sync
-from system.test_guide import find_example
 
 pytestmark = pytest.mark.slow
 GROUPS = ("asyncio", "blocking")
@@ -52,6 +53,7 @@ def publish(site, topic, values):
 
 
 def damage(site, topic, value):
+    """Change the key of a record that ``site.send()`` has written."""
     (path,) = site.logs.glob(f"{topic}/*.log")
     head, _, tail = path.read_bytes().rpartition(value)
     with path.open("r+b") as file:
@@ -141,3 +143,29 @@ def test_an_equal_record_at_the_same_offset_does_not_hide_a_shift(site):
         for app in apps:
             assert isinstance(app.loop.exception(60), NotFound)
             assert app.values == ["on", "off", "on"]
+
+
+def test_an_application_continues_at_a_record_that_the_operator_has_kept(site):
+    site.send("first", ["one", "two", "three"])
+    damage(site, "first", b"two")
+    site.run("systemctl start cursus")
+    with applications(site) as apps:
+        wait_for(lambda: all(app.errors for app in apps))
+        site.run("systemctl stop cursus && cursus keep-record logs first 0 1")
+        site.run("systemctl start cursus")
+        wait_for(lambda: all(len(app.values) >= 3 for app in apps))
+    assert [app.values for app in apps] == [["one", "two", "three"]] * 2
+
+
+def test_the_steps_let_an_export_pass_a_lost_marker(site):
+    site.run("systemctl start cursus")
+    with sync.Client(site.environment["CURSUS_BROKER"]) as client, client.transaction("t") as it:
+        it.put("first", "paid")
+    site.run("systemctl stop cursus")
+    cut(next(site.logs.glob("first/*.log")), 10)
+    site.run("systemctl start cursus")
+    publish(site, "first", ["later"])
+    assert "inspect-db verdict" in site.run("cursus consume first --until end 2>&1", allowed=(1,))
+    site.run("systemctl stop cursus")
+    site.take(site.ask())
+    assert site.read("first") == ["paid", "later"]

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from server.running import RunningBroker, wait_for
 from support.lost_data import cut
-from system.test_guide import find_example
+from support.manual_examples import find_example
 
 from cursus.client import BrokerFailed
 from cursus.client.consumer import read_errors

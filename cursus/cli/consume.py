@@ -31,7 +31,13 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
-from cursus.cli.times import EXPECTED_TIME, describe_replay, fetch_offsets_since, parse_time
+from cursus.cli.times import (
+    EXPECTED_TIME,
+    describe_replay,
+    fetch_offsets_since,
+    parse_time,
+    warn_if_offset_looks_like_time,
+)
 from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
 
@@ -132,6 +138,7 @@ async def resolve_start_offsets(
         return {log.partition: getattr(log, start) for log in logs}
     if start.startswith("-"):
         return await find_start_of_last_records(client, topic, logs, -int(start), committed_only)
+    warn_if_offset_looks_like_time("--from", start, (log.latest for log in logs))
     return {log.partition: int(start) for log in logs}
 
 
@@ -161,6 +168,7 @@ async def _choose_group_start(
     )
     if since := parse_time(start):
         print_message(describe_replay(topic, since))
+    warn_if_offset_looks_like_time("--from", start, log_ends=())
     return "earliest"
 
 
@@ -182,8 +190,8 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
     "--from",
     "start",
     help="First offset: earliest (the default), latest, a number, -N for the last N records "
-    "of each partition, or a time such as 2026-09-15T12:00:00Z or 2026-09-15 (in UTC). "
-    "A new group can start at earliest or latest, and commits this offset.",
+    "of each partition, a time such as 2026-09-15T12:00:00Z or 2026-09-15 (in UTC), or the name "
+    "of a nightly backup. A new group can start at earliest or latest, and commits this offset.",
 )
 @click.option(
     "--until",

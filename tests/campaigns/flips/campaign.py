@@ -5,6 +5,7 @@ In a third of the seeds, this happens under a running broker. Then come a verdic
 *noticed*    the strict verdict fails
 *unchanged*  a reader receives only records of the ledger, and groups keep their offsets
 *complete*   a reader skips no record, and stops early only with an error
+*logged*     a running broker logs the damage at which a read fails
 
 A record that only its checksum shows as changed must not hold back the records before it.
 """
@@ -107,9 +108,14 @@ def check_seed(result: Result) -> Iterator[str]:
         put(store.files, log_dir)
         if rng.randrange(3) == 0:
             counts["under a running broker"] += 1
-            with start_broker(log_dir) as broker:
+            failed_before = counts["reads that fail"]
+            with start_broker(log_dir) as broker, patch("cursus.storage.log.damage._logger") as log:
                 damage.apply(log_dir)
                 found = asyncio.run(_check_reads(broker, store, damage, counts, set()))
+            lines = [it.args[0] % it.args[1:] for it in log.error.call_args_list]
+            place = f"of topic {damage.topic}, partition 0,"
+            if counts["reads that fail"] > failed_before and not any(place in it for it in lines):
+                found.append("reads fail, but the broker logs no damaged record")
             yield from (f"under a running broker, {text}" for text in found)
         else:
             damage.apply(log_dir)

@@ -18,9 +18,10 @@ from __future__ import annotations
 import math
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from cursus.formats import record
 from cursus.formats.record import Record
@@ -30,6 +31,7 @@ from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
 from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.backups.passed_records import EarlierReads
 from inspect_db.salvage.metadata.commit_counts import Commits, count_unwritten
 from inspect_db.salvage.reading.frames import LENGTH_BYTES
 from inspect_db.salvage.reading.log import Log
@@ -72,6 +74,15 @@ class Count:
 UNKNOWN: Final = Count(low=0, high=None)
 
 
+class RefilledGap(NamedTuple):
+    """A restored ``part`` of a gap that consumers can have skipped, to continue at ``end``."""
+
+    end: int
+    part: FilledRange
+    #: Returns the first offset that a group may not have read before the loss.
+    find_first_unread: Callable[[str], int]
+
+
 @dataclass(slots=True)
 class Loss:
     """The lost records of one partition, whose known offsets end at ``end``."""
@@ -91,10 +102,7 @@ class Loss:
     salvaged_records: int = 0
     backup_records: int = 0
     restored_backup_records: int = 0
-    #: The restored ranges that consumers can have skipped, each with the end of its gap.
-    refilled_gaps: list[tuple[int, FilledRange]] = field(default_factory=list)
-    #: The offset of each group in a backup, which shows what it had read before the loss.
-    offsets_in_backups: dict[str, int] = field(default_factory=dict)
+    refilled_gaps: list[RefilledGap] = field(default_factory=list)
     #: The reasons for which a recovery says that records may be missing.
     loss_signs: tuple[str, ...] = ()
     #: Why a backup does not fill a hole.
@@ -139,9 +147,13 @@ class Loss:
 
         An offset inside a gap was committed before the loss.
         """
-        start = self.offsets_in_backups.get(group, 0)
-        passed = (part for gap_end, part in self.refilled_gaps if gap_end <= offset)
-        return Count.at_most(sum(min(it.records, max(0, it.last + 1 - start)) for it in passed))
+        return Count.at_most(
+            sum(
+                min(part.records, max(0, part.last + 1 - find_first_unread(group)))
+                for end, part, find_first_unread in self.refilled_gaps
+                if end <= offset
+            )
+        )
 
     def count_left_out(self, start: int = 0) -> Count:
         """The intact records from ``start`` on that a restore does not send."""
@@ -247,9 +259,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.loss_signs = tuple(salvaged.list_loss_signs(directory.harmless_problems))
     loss.fill_refusals = salvaged.fill_refusals
     loss.overtaken_aggregates = log.overtaken_aggregates
-    loss.refilled_gaps = list(_list_refilled_gaps(log))
-    if loss.refilled_gaps:
-        loss.offsets_in_backups = _find_offsets_in_backups(directory, log.key)
+    loss.refilled_gaps = list(_list_refilled_gaps(log, directory.earlier_reads))
     # A backup also supplies records that a restore does not send, such as aborted ones.
     unsent = sorted({*loss.blocked_events, *loss.untrusted_offsets})
     loss.restored_backup_records = loss.backup_records - sum(
@@ -261,28 +271,13 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     return salvaged
 
 
-def _list_refilled_gaps(log: Log) -> Iterator[tuple[int, FilledRange]]:
+def _list_refilled_gaps(log: Log, reads: EarlierReads) -> Iterator[RefilledGap]:
     """By default, a consumer also skips a gap before the first segment."""
     for gap in log.gaps_between_segments:
         for part in log.filled_ranges:
             if gap.first <= part.first <= gap.last:
-                yield gap.last + 1, part
-
-
-def _find_offsets_in_backups(directory: DirectorySalvage, key: PartitionKey) -> dict[str, int]:
-    """Return how far each group had read a log, in the backups that have no gap in it."""
-    topic, number = key
-    offsets: dict[str, int] = {}
-    for comparison in directory.backup_comparisons:
-        plan = comparison.backup.plan
-        has_gap = key not in plan.partitions or any(
-            gap.is_loss for gap in comparison.backup.read_log(key).gaps
-        )
-        if not has_gap and comparison.find_relation(topic) == "same":
-            for name, group in plan.consumers.groups.items():
-                offset = group.offsets.get(topic, {}).get(number, 0)
-                offsets[name] = max(offset, offsets.get(name, 0))
-    return offsets
+                find = partial(reads.find_first_unread, key=log.key, part=part)
+                yield RefilledGap(gap.last + 1, part, find)
 
 
 def _is_in_hole(loss: Loss, offset: int) -> bool:

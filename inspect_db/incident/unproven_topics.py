@@ -47,4 +47,5 @@ def ask_for_confirmation(
         "the application's team.",
         "If it was not, run this command and follow its steps instead, which put the records back "
         f"in their order: `{command}`.",
+        "Go on with the steps below only if it was, because they leave these records out.",
     )

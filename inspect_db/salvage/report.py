@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -77,6 +77,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     mismatch = directory.mismatch
     if any(it.ref.internal or directory.is_selected(it.ref.topic) for it in mismatch.segments):
         caveats = (*mismatch.list_caveats(), *caveats)
+    caveats += tuple(_warn_of_unconfirmed_topics(partitions, only_in_backups))
     notes += caveats
     fallback = directory.consumers.fallback_offsets.safe
     return Report(
@@ -106,9 +107,22 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         passed_records=find_passed_records(
             (*groups.groups, *(fallback.groups if fallback else ())),
             lambda key: filled_ranges.get(key, ()),
-            directory.backup_comparisons,
+            directory.earlier_reads,
         ),
     )
+
+
+def _warn_of_unconfirmed_topics(
+    partitions: Sequence[Salvaged], leftovers: Sequence[Leftover]
+) -> Iterator[str]:
+    """Name the lost records that the result would have if the operator confirmed their topic."""
+    with_loss = {item.topic for item in partitions if item.lost and item.fill_refusals}
+    if topics := sorted({it.topic for it in leftovers if it.needs_confirmation} & with_loss):
+        yield (
+            f"a backup has lost records of {format_names(topics)} that this result lacks. Unless "
+            "such a topic was deleted and created again, do not use this result, but repeat the "
+            "command with --same-topic for each of them"
+        )
 
 
 def _list_last_commits(directory: DirectorySalvage) -> list[LastCommit]:

@@ -78,6 +78,16 @@ class FilledRange(msgspec.Struct, frozen=True):
     origin: str
 
 
+class PassedRange(msgspec.Struct, frozen=True):
+    """Filled offsets, from ``first`` to ``last``, that a group may have passed after the damage."""
+
+    group: str
+    topic: str
+    partition: int
+    first: int
+    last: int
+
+
 class ChangedRecord(msgspec.Struct, frozen=True):
     """A record that does not match its checksum.
 
@@ -353,9 +363,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     #: The records of ``__consumer_offsets`` that differ from a backup.
     group_differences: tuple[Difference, ...] = ()
     incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
-    #: For each group, the topics and partitions in which it may have passed ``filled`` records
-    #: after the damage. It is ``None`` in the report of an earlier release.
-    passed_records: dict[str, tuple[tuple[str, int], ...]] | None = None
+    #: It is ``None`` in the report of an earlier release.
+    passed_records: tuple[PassedRange, ...] | None = None
 
     @property
     def differences(self) -> tuple[Difference, ...]:

@@ -1,9 +1,9 @@
-"""Warn of the groups whose offsets are past records that a recovery takes from a backup.
+"""Find the restored records that a group may have missed, and warn of them.
 
-The verdict and ``recover`` add this warning to the step that restores the consumer offsets.
-
-Sometimes the files show that a group read those offsets before the damage, and it needs no warning.
-Otherwise moving it back would be a guess, so the operator decides.
+A group's offset can be past records that a recovery takes from a backup or from the journal. If the
+group passed them after the damage, it skipped them or got a damaged version. Two things show how
+far it had read before: its offset in a backup, and a commit inside a gap, which a consumer jumps
+over. No file decides the rest, so the verdict and ``recover`` leave that to the operator.
 
 ``list_filled`` returns the ranges of a partition's offsets that come from backups or the journal.
 """
@@ -11,70 +11,137 @@ Otherwise moving it back would be a guess, so the operator decides.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
 
 from cursus.console.display import safe_text
-from cursus.formats.recovery.salvage_report import FilledRange, Report, SavedGroup
+from cursus.console.name_lists import join_first
+from cursus.console.terminal import format_range
+from cursus.formats.recovery.salvage_report import (
+    FILE_NAME,
+    FilledRange,
+    PassedRange,
+    Report,
+    SavedGroup,
+)
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import format_names
+from cursus.replay.plan import Plan
 from inspect_db.salvage.backups.comparison import Comparison
 
-#: The partitions in which each group may have missed restored records.
-PassedRecords = dict[str, tuple[PartitionKey, ...]]
+_ListFilled = Callable[[PartitionKey], Iterable[FilledRange]]
+
+
+class EarlierReads:
+    """Finds how far the groups of a directory had certainly read before the damage."""
+
+    def __init__(self, plan: Plan, comparisons: Sequence[Comparison]) -> None:
+        self._plan, self._comparisons = plan, comparisons
+        self._without_gaps: dict[tuple[str, PartitionKey], bool] = {}
+        self._last_commits: dict[tuple[str, PartitionKey, int], int] = {}
+
+    def find_first_unread(self, group: str, key: PartitionKey, part: FilledRange) -> int:
+        """Return the first offset of ``part`` that the group may not have read, or a later one."""
+        gap_end = self._find_gap_end(key, part)
+        witnesses = (
+            item
+            for item in self._comparisons
+            if item.backup.name == part.origin or (gap_end and self._is_whole(item, key, part))
+        )
+        offsets = [self._get_offset_in_backup(item, group, key) for item in witnesses]
+        if gap_end:
+            gap = group, key, gap_end
+            if gap not in self._last_commits:  # a compacted log has many parts in one gap
+                self._last_commits[gap] = max(self._list_commits_below(*gap), default=0)
+            offsets.append(self._last_commits[gap])
+        return max([part.first, *offsets])
+
+    def _find_gap_end(self, key: PartitionKey, part: FilledRange) -> int | None:
+        """Return the base of the segment after ``part``, if the part lies between segments."""
+        partition = self._plan.partitions.get(key)
+        for scan in partition.log.segments if partition else ():
+            if scan.segment.base > part.last:
+                return scan.segment.base
+            if scan.end != "clean" or scan.expected_next > part.first:
+                break
+        return None
+
+    def _is_whole(self, comparison: Comparison, key: PartitionKey, part: FilledRange) -> bool:
+        """Has this backup the same log from before the loss of ``part``?"""
+        backup = comparison.backup
+        partition = backup.plan.partitions.get(key)
+        if partition is None or partition.log.log_start > part.first:
+            return False
+        if (backup.name, key) not in self._without_gaps:
+            gaps = backup.read_log(key).gaps
+            self._without_gaps[backup.name, key] = not any(gap.is_loss for gap in gaps)
+        return self._without_gaps[backup.name, key] and comparison.find_relation(key[0]) == "same"
+
+    def _get_offset_in_backup(self, comparison: Comparison, group: str, key: PartitionKey) -> int:
+        ours = self._plan.consumers.groups.get(group)
+        theirs = comparison.backup.plan.consumers.groups.get(group)
+        if theirs is None or (ours is not None and ours.epoch != theirs.epoch):
+            return 0
+        return theirs.offsets.get(key[0], {}).get(key[1], 0)
+
+    def _list_commits_below(self, group: str, key: PartitionKey, stop: int) -> Iterator[int]:
+        """Yield offsets that the group has committed in its epoch, among them the highest one."""
+        consumers, (topic, number) = self._plan.consumers, key
+        if group not in consumers.groups:
+            return
+        history = consumers.snapshots.histories.get((group, topic, consumers.groups[group].epoch))
+        for run in (stored.run for stored in history or () if stored.replayed):
+            if number in run.partitions:
+                index = run.partitions.index(number)
+                if run.last[index] < stop:
+                    yield run.last[index]
+                elif run.first[index] < stop:
+                    offsets = (item.first[index] for item in run.split_into_snapshots())
+                    yield max(offset for offset in offsets if offset < stop)
 
 
 def find_passed_records(
-    groups: Iterable[SavedGroup],
-    list_filled: Callable[[PartitionKey], Iterable[FilledRange]],
-    comparisons: Sequence[Comparison],
-) -> PassedRecords:
-    """Find the groups that may have passed restored records after the damage."""
-    by_origin = {item.backup.name: item for item in comparisons}
+    groups: Iterable[SavedGroup], list_filled: _ListFilled, reads: EarlierReads | None
+) -> tuple[PassedRange, ...]:
+    """Return the restored offsets that each group may have passed after the damage."""
 
-    def list_partitions(group: SavedGroup) -> Iterator[PartitionKey]:
+    def list_ranges(group: SavedGroup) -> Iterator[PassedRange]:
         for key, offset in sorted(group.offsets_by_partition().items()):
+            make_range = partial(PassedRange, group.group, *key)
             for part in list_filled(key):
-                first_unread = part.first
-                if comparison := by_origin.get(part.origin):
-                    read = _find_offset_before_damage(comparison, group.group, key, offset)
-                    first_unread = max(first_unread, read)
-                if part.records and first_unread < min(offset, part.last + 1):
-                    yield key
-                    break
+                if part.records and part.first < offset:
+                    first = reads.find_first_unread(group.group, key, part) if reads else part.first
+                    if first <= (last := min(offset - 1, part.last)):
+                        yield make_range(first, last)
 
-    passed = ((group.group, tuple(list_partitions(group))) for group in groups)
-    return {name: keys for name, keys in passed if keys}
+    return tuple(item for group in groups for item in list_ranges(group))
 
 
-def _find_offset_before_damage(
-    comparison: Comparison, name: str, key: PartitionKey, offset: int
-) -> int:
-    """Return how far a group, which is now at ``offset``, had certainly read the intact log."""
-    partition = comparison.plan.partitions.get(key)
-    segments = partition.log.segments if partition else ()
-    # A consumer that finds the first segments gone continues after them.
-    if segments and offset < segments[0].segment.base:
-        return offset
-    ours = comparison.plan.consumers.groups.get(name)
-    theirs = comparison.backup.plan.consumers.groups.get(name)
-    if theirs is None or (ours is not None and ours.epoch != theirs.epoch):
-        return 0
-    return theirs.offsets.get(key[0], {}).get(key[1], 0)
-
-
-def warn_of_passed_records(passed: PassedRecords) -> str:
+def warn_of_passed_records(passed: Sequence[PassedRange]) -> str:
     """Return the warning, or ``""`` if no group has passed such a record."""
     if not passed:
         return ""
+    get_group = attrgetter("group")
     places = {
-        name: f" (in {format_names([f'{topic}/{number}' for topic, number in keys])})"
-        for name, keys in passed.items()
+        name: f" ({join_first([_describe_range(item) for item in ranges])})"
+        for name, ranges in groupby(sorted(passed, key=get_group), get_group)
     }
     return (
         "Groups have already passed records that the recovery restores: "
-        f"{safe_text(format_names(sorted(passed), places))}. "
+        f"{safe_text(format_names(list(places), places))}. "
         "If a group read there after the damage, it missed them or got a damaged version. "
-        "To let it reread the partition, first set its `offset` in the file to 0."
+        "If retention has deleted them, the broker's log names the groups that had not read them. "
+        "The application can process missed records from the files of the salvage, which have "
+        f"these offsets, and whose {FILE_NAME} lists them all under `passed_records`. "
+        "Only if a group can safely repeat all its work in a partition, you can instead set its "
+        "`offset` in the file to 0."
     )
+
+
+def _describe_range(item: PassedRange) -> str:
+    offsets = format_range("offset", item.first, item.last)
+    return f"{offsets} of {format_names([f'{item.topic}/{item.partition}'])}"
 
 
 def warn_from_report(report: Report) -> str:
@@ -85,4 +152,4 @@ def warn_from_report(report: Report) -> str:
     # The groups that continue from an earlier commit, because their exact offsets are lost.
     dated = report.fallback_positions.groups if report.fallback_positions else ()
     groups = (*report.groups, *dated)
-    return warn_of_passed_records(find_passed_records(groups, lambda it: filled.get(it, ()), ()))
+    return warn_of_passed_records(find_passed_records(groups, lambda it: filled.get(it, ()), None))

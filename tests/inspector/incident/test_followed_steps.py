@@ -268,15 +268,16 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
         site.back_up("monday")
         for path in (site.logs / topic).glob(layout.segment_log(0, base)[:-3] + "*"):
             path.unlink()
-    site.commit("late", topic, base + 1)
+    site.commit("late", topic, base + 2)
+    offsets = "offset 4" if damage == "changed record" else f"offsets {base} to {base + 1}"
     steps = site.ask()["way_out"]
     (reset,) = (step for step in steps if step["owner"])
     site.take({"way_out": steps[: steps.index(reset)]})
     for text in (reset["text"], (site.work / "logs-recovered-report.txt").read_text()):
-        assert text.count(f'the recovery restores: "late" (in "{topic}/0").') == 1
+        assert text.count(f'the recovery restores: "late" ({offsets} of "{topic}/0").') == 1
         assert "set its `offset` in the file to 0" in text
     file = site.work / "logs-recovered-salvage/positions.json"
-    file.write_text(file.read_text().replace('"offset": 5,', '"offset": 0,'))
+    file.write_text(file.read_text().replace('"offset": 6,', '"offset": 0,'))
     site.run(reset["command"])
     assert site.read(topic, "early") == make_names("o", 10, 4)
     assert site.read(topic, "late") == make_names("o", 10)

@@ -1,7 +1,10 @@
 """A log has lost every segment that its backup has, as after a jump of the clock."""
 
 import re
+import shlex
 import shutil
+import textwrap
+from pathlib import Path
 
 import pytest
 from support.operator_site import make_names
@@ -11,6 +14,7 @@ from cursus import layout
 from inspect_db.failure import Failure
 from inspect_db.salvage import salvage_with_report
 
+PAGE = (Path(__file__).resolve().parents[3] / "docs/salvage-reference.md").read_text()
 SETTINGS = {"log_retention_hours": 168}
 
 
@@ -137,14 +141,21 @@ def test_the_steps_lead_to_every_record_in_its_order(site):
 
 
 @pytest.mark.slow
-def test_a_group_that_has_skipped_the_lost_head_is_named(site):
+def test_a_group_gets_just_the_records_that_it_has_skipped(site):
     lose_the_saved_segments(site)
     site.commit("billing", "orders", 12)
     site.commit("mailing", "orders", 12)
     verdict = site.ask()
     missed = [(it["group"], it["records"]) for it in verdict["impact"] if it["group"]]
-    assert missed == [("billing", 6)]
-    warning = 'passed records that the recovery restores: "billing" (in "orders/0").'
+    assert missed == [("billing", 2)]
+    warning = 'the recovery restores: "billing" (offsets 8 to 9 of "orders/0").'
     assert warning in " ".join(step["text"] for step in verdict["way_out"])
-    recover = next(it["command"] for it in verdict["way_out"] if " recover " in str(it["command"]))
-    assert warning in " ".join(site.run(recover).split())
+    site.take(verdict)
+    report = " ".join((site.work / "logs-recovered-report.txt").read_text().split())
+    assert warning in report
+    assert 'a backup has lost records of "receipts" that this result lacks' in report.lower()
+    section = PAGE.partition("### Records that a group has passed")[2]
+    command = textwrap.dedent(re.search(r"(?:\n    .*)+", section)[0])
+    lines = site.run(command.replace("new-salvage", "logs-recovered-salvage"))
+    site.run(f"printf %s {shlex.quote(lines)} | cursus produce --jsonl")
+    assert site.read("orders", "billing") == ["orders8", "orders9"]

@@ -12,6 +12,7 @@ from support.manual_examples import find_example
 from support.operator_site import make_names
 
 from cursus.client import NotFound, sync
+from cursus.client.consumer import consumer as consumer_module
 
 pytestmark = pytest.mark.slow
 GROUPS = ("asyncio", "blocking")
@@ -60,7 +61,7 @@ def damage(site, topic, value):
         file.write(head + value.upper() + tail)
 
 
-def recover(site, before_reset=lambda: None):
+def recover(site, before_reset=lambda: None, before_start=lambda: None):
     """Take the verdict's steps. The reset of the offsets refuses the groups that have members."""
     site.run("systemctl stop cursus")
     commands = [step["command"] for step in site.ask()["way_out"] if step["command"]]
@@ -71,6 +72,8 @@ def recover(site, before_reset=lambda: None):
             site.run(command, allowed=(0, 1, 3))
             return
         site.run(command)
+        if command.startswith("cursus replace"):
+            before_start()
     raise AssertionError(f"no step restores the offsets: {commands}")
 
 
@@ -143,6 +146,105 @@ def test_an_equal_record_at_the_same_offset_does_not_hide_a_shift(site):
         for app in apps:
             assert isinstance(app.loop.exception(60), NotFound)
             assert app.values == ["on", "off", "on"]
+
+
+def connect(stack, site):
+    return stack.enter_context(sync.Client(site.environment["CURSUS_BROKER"]))
+
+
+def open_consumer(stack, site, topic, **options):
+    if "group" in options:
+        options = {"commit": None, "heartbeat": 0.1, **options}
+    return stack.enter_context(sync.Consumer(connect(stack, site), topic, **options))
+
+
+def test_a_consumer_without_proof_of_its_offset_outlasts_a_restart_but_no_recovery(site):
+    """Each consumer stands behind an offset that the recovery gives to a new record."""
+    for topic in "last", "only", "marker", "spoilt":
+        site.create(topic)
+    site.send("last", ["one", "two", "bad"])
+    site.send("only", ["bad"])
+    site.send("spoilt", ["lost", "two", "bad"])
+    site.commit("skipper", "last", 3)
+    damage(site, "last", b"bad")
+    damage(site, "only", b"bad")
+    site.run("systemctl start cursus")
+    with ExitStack() as stack:
+        reader = open_consumer(stack, site, "marker", group="reader")
+        with connect(stack, site).transaction("t") as transaction:
+            transaction.put("marker", "paid")
+        assert reader.get(60).value == b"paid"
+        reader.commit()
+        consumers = [
+            reader,
+            open_consumer(stack, site, "last", group="skipper"),
+            open_consumer(stack, site, "last", start="latest"),
+            open_consumer(stack, site, "last", start="latest", push=True),
+            open_consumer(stack, site, "only", start="latest"),
+            open_consumer(stack, site, "spoilt", start="latest"),
+        ]
+
+        def expect_no_error():
+            for consumer in consumers:
+                with pytest.raises(TimeoutError):
+                    consumer.get(0.3)
+
+        def refill():
+            for topic in "last", "only", "marker":
+                site.send(topic, ["new", "newer"])
+            site.send("spoilt", ["new", "newer", "newest"])
+
+        expect_no_error()
+        site.run("systemctl stop cursus")
+        damage(site, "spoilt", b"bad")
+        site.run("systemctl start cursus")
+        expect_no_error()
+        recover(site, before_start=refill)
+        for consumer in consumers:
+            with pytest.raises(NotFound, match="was deleted or truncated") as raised:
+                consumer.get(30)
+            assert ("wait until the operator" in str(raised.value)) == bool(consumer.inner.group)
+
+
+def test_a_member_does_not_reread_the_partition_of_another_after_a_recovery(site, monkeypatch):
+    """In group ``both``, the other member comes back. In the others, it has ended."""
+    monkeypatch.setattr(consumer_module, "_LATE_MEMBER_SECONDS", 6, raising=False)
+    site.create("two", partitions=2)
+    for partition in 0, 1:
+        site.send("two", ["old"], partition=partition)
+    site.send("first", ["old"])
+    site.create("other")
+    site.send("other", ["bad", "good"])
+    site.commit("both", "two", 1, 1)
+    site.commit("half", "two", 1, 1)
+    site.commit("spare", "first", 1)
+    site.run("systemctl start cursus")
+    with ExitStack() as stack:
+        both, half, spare = (
+            [open_consumer(stack, site, topic, group=group) for _ in range(2)]
+            for group, topic in [("both", "two"), ("half", "two"), ("spare", "first")]
+        )
+        wait_for(lambda: all(len(it.inner.assignment.partitions) == 1 for it in both + half))
+        wait_for(lambda: sum(len(it.inner.assignment.partitions) for it in spare) == 1)
+        spare.sort(key=lambda it: len(it.inner.assignment.partitions))
+        damage(site, "other", b"bad")
+
+        def end_members():
+            half[1].close(0)
+            spare[1].close(0)
+
+        def check_members():
+            for consumer in half[0], spare[0]:
+                with pytest.raises(NotFound, match="restored the offsets of group"):
+                    consumer.get(30)
+                consumer.close()
+
+        recover(site, check_members, end_members)
+        for consumer in both:
+            with pytest.raises(TimeoutError):
+                consumer.get(0.1)
+        assert [connect(stack, site).committed("both", "two", n) for n in (0, 1)] == [1, 1]
+    assert site.read("two", "half") == site.read("first", "spare") == []
 
 
 def test_an_application_continues_at_a_record_that_the_operator_has_kept(site):

@@ -46,6 +46,7 @@ from cursus.client.batches import Record
 from cursus.client.client import Client
 from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
+from cursus.client.consumer.lost_commits import LostCommits
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
@@ -91,6 +92,8 @@ _MAX_REJOINS: Final = 5
 _IDLE_COMMIT_SECONDS: Final = 0.05
 #: For this long, the creator of a group applies its start also to partitions that it gains later.
 _NEW_GROUP_SECONDS: Final = 10.0
+#: How long a member waits after a recovery for the others to restore their commits.
+_LATE_MEMBER_SECONDS: Final = 15.0
 
 
 class PartitionStatus(NamedTuple):
@@ -216,11 +219,15 @@ class Consumer:
         self._fetcher = Fetcher(
             client,
             topic,
+            group=group,
             committed_only=arguments.read_committed_only(committed_only),
             push=push,
             reset=reset,
             on_progress=self._state_changed.set,
         )
+        self._lost_commits = LostCommits(self._fetcher.truncation_check, self._fetch_committed)
+        #: Until when other members may return for the partitions whose commits are lost.
+        self._late_member_deadline: float | None = None
         self._commit_requested = asyncio.Event()
         #: The error that has ended the consumer, and whether a read has raised it.
         self._error: BaseException | None = None
@@ -482,7 +489,7 @@ class Consumer:
         Otherwise the join would create a new group, which would get the offsets of the deleted log.
         """
         uncommitted = [
-            item for item in self._partition_states.values() if item.fetch_offset > item.committed
+            item for item in self._partition_states.values() if item.scanned_offset > item.committed
         ]
         await run_pipelined(self._fetcher.truncation_check.check, uncommitted)
 
@@ -495,6 +502,7 @@ class Consumer:
         """Read the partitions that the group has assigned."""
         if self._closed:
             return
+        self._lost_commits.remember(self._partition_states.values())
         revoked = [partition for partition in self._partition_states if partition not in partitions]
         await self._revoke_partitions(revoked)
         gained = [partition for partition in partitions if partition not in self._partition_states]
@@ -503,9 +511,18 @@ class Consumer:
             commits = await self._prepare_new_group(partitions)
         else:
             commits = await self._fetch_committed(partitions)
-        commits |= await self._commit_first_offsets(commits)
         await self._restore_commits(commits)
-        all_log_offsets = await self.client.offsets(self.topic) if gained else []
+        commits |= await self._commit_first_offsets(commits)
+        has_commit = any(commits.values())
+        all_log_offsets = await self.client.offsets(self.topic) if gained or not has_commit else []
+        uncommitted = [
+            all_log_offsets[n] for n in gained if n < len(all_log_offsets) and not commits[n]
+        ]
+        for partition in await self._wait_for_late_members(uncommitted):
+            gained.remove(partition)
+            del commits[partition]
+        if not has_commit and len(partitions) < len(all_log_offsets):
+            await self._lost_commits.remember_logs(all_log_offsets)
         for partition, committed in commits.items():
             state = self._partition_states.get(partition)
             if state is None:
@@ -516,6 +533,7 @@ class Consumer:
                 self._begin_partition(log_offsets, committed)
             elif committed > max(state.position, state.committed):
                 state.seek(committed)  # another member has read records in the meantime
+            self._partition_states[partition].unstored_commit = self._initial_offsets.get(partition)
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
@@ -578,31 +596,55 @@ class Consumer:
             if not commits.get(partition) and (is_recent or partition in self._partition_states)
         }
         owned = {key: offset for key, offset in self._initial_offsets.items() if key in commits}
-        if any(owned.values()):
-            await self._commit_after_join(owned)
+        if not any(owned.values()) or await self._commit_after_join(owned):
+            for partition in owned:  # after a recovery, these offsets could mean other records
+                del self._initial_offsets[partition]
         return owned
 
-    async def _restore_commits(self, commits: Mapping[int, int]) -> None:
-        """Commit again what the group has forgotten in a recovery, unless the records have moved.
+    async def _restore_commits(self, commits: dict[int, int]) -> None:
+        """Commit again what the group has forgotten in a recovery, and add it to ``commits``.
 
-        The operator cannot restore the offsets of a group that has members.
+        Raises :class:`NotFound` unless the records have kept their offsets. The operator cannot
+        restore the offsets of a group that has members.
         """
+        lost = set(self._lost_commits.find_lost(commits))
         states = [
-            state
-            for partition, state in self._partition_states.items()
-            if state.committed and state.last_fingerprint and commits.get(partition) == 0
+            it for it in self._partition_states.values() if it.committed and it.partition in lost
         ]
+        check = self._fetcher.truncation_check
+        if any(state.last_fingerprint is None for state in states):
+            raise check.make_error()
         if states:
-            await run_pipelined(self._fetcher.truncation_check.check, states)
-            await self._commit_after_join({state.partition: state.committed for state in states})
+            await run_pipelined(check.check, states)
+            restored = {state.partition: state.committed for state in states}
+            await self._commit_after_join(restored)
+            commits |= restored
 
-    async def _commit_after_join(self, offsets: Mapping[int, int]) -> None:
+    async def _wait_for_late_members(self, uncommitted: Sequence[PartitionOffsets]) -> list[int]:
+        """Return the gained partitions whose commits are lost, when the group has changed again.
+
+        Their last owners restore the commits if they come back. Otherwise raise :class:`NotFound`.
+        """
+        assert self._membership is not None
+        if not (unsafe := await self._lost_commits.find_unsafe(uncommitted)):
+            self._late_member_deadline = None
+            return []
+        if self._late_member_deadline is None:
+            self._late_member_deadline = asyncio.get_running_loop().time() + _LATE_MEMBER_SECONDS
+        if not await self._membership.wait_for_rebalance(self._late_member_deadline):
+            raise self._fetcher.truncation_check.make_error()
+        return unsafe
+
+    async def _commit_after_join(self, offsets: Mapping[int, int]) -> bool:
+        """Commit offsets, and return whether the broker has accepted them."""
         try:
             await self._commit(offsets, None)
         except CursusError as error:
             # A regression means that the application has just committed a later offset.
             if not isinstance(error, CommitFenced) and error.code != "offset_regression":
                 raise
+            return False
+        return True
 
     def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
         """Start fetching at ``position``, with a warning if that is beyond the log end."""
@@ -612,14 +654,13 @@ class Consumer:
                 self._topic_name, partition, position, log_offsets.latest, self._group_name
             )
             log.warning("%s", text)
-        self._start_fetcher(log_offsets, position)
+        end = log_offsets.latest if self._until_end else None
+        self._start_fetcher(PartitionState(partition, position, end, log_offsets))
 
-    def _start_fetcher(self, log_offsets: PartitionOffsets, position: int) -> None:
-        partition, end = log_offsets.partition, log_offsets.latest if self._until_end else None
-        state = PartitionState(partition, position, end, log_offsets)
+    def _start_fetcher(self, state: PartitionState) -> None:
         state.last_response_time = asyncio.get_running_loop().time()
-        self._partition_states[partition] = state
-        self._fetchers[partition] = self._spawn_task(self._fetch(state))
+        self._partition_states[state.partition] = state
+        self._fetchers[state.partition] = self._spawn_task(self._fetch(state))
 
     async def _fetch(self, state: PartitionState) -> None:
         """Fetch a partition, and continue after an error if the application retries."""
@@ -897,7 +938,8 @@ class Consumer:
         owned = sorted(set(self.assignment.partitions).intersection(partitions))
         committed = await self._fetch_committed(owned)
         for partition in committed.keys() & self._partition_states.keys():
-            self._partition_states[partition].committed = committed[partition]
+            state = self._partition_states[partition]
+            state.committed = committed[partition] or state.committed  # see _restore_commits()
         return committed
 
     def commit_soon(self) -> None:
@@ -986,7 +1028,7 @@ class Consumer:
                 await self._commit(pending, None)
             except CommitFenced as error:
                 log.warning(
-                    "%s; joining again. A new owner reads their records again", error.message
+                    "%s; joining again, to commit those that stay with this member", error.message
                 )
             except (NotAccepted, OutcomeUnknown) as error:
                 log.warning("offsets %s were not committed, and will be later: %s", pending, error)
@@ -1057,8 +1099,7 @@ class Consumer:
                 continue
             state.discard_buffered()
             replaced.append(task)
-            self._start_fetcher(state.first_seen, state.committed)
-            self._partition_states[partition].last_fingerprint = state.last_fingerprint
+            self._start_fetcher(state.restart())
         await cancel_and_wait(replaced)
 
     def rejoin(self) -> None:

@@ -33,11 +33,7 @@ from cursus.client.batches import FetchedPage
 from cursus.client.client import Client
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.shared_fetch import SharedFetcher
-from cursus.client.consumer.truncation_check import (
-    LIFECYCLE_PENDING,
-    TruncationCheck,
-    log_replaced_error,
-)
+from cursus.client.consumer.truncation_check import LIFECYCLE_PENDING, TruncationCheck
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
 from cursus.client.network import responses
 from cursus.client.network.connection import BrokerConnection
@@ -90,7 +86,10 @@ class PollSource:
     new log. A request with an explicit offset would silently skip its first records.
     """
 
-    def __init__(self, client: Client, fields: Mapping[str, object], long_poll: bool) -> None:
+    def __init__(
+        self, client: Client, fields: Mapping[str, object], check: TruncationCheck, long_poll: bool
+    ) -> None:
+        self._check = check
         self._client = client
         self._fields = fields
         self._topic = cast(str, fields["topic"])
@@ -121,11 +120,11 @@ class PollSource:
             return None  # the broker's time limit for requests is shorter than this poll
         except Conflict as error:
             if int(error.fields.get("requested", offset)) < offset:
-                raise log_replaced_error(self._client, self._topic) from error
+                raise self._check.make_error() from error
             raise
         page = FetchedPage(response, self._lazy_connection.get_sent_name("topic", self._topic))
         if page.first_offset is not None and page.first_offset < offset:
-            raise log_replaced_error(self._client, self._topic)
+            raise self._check.make_error()
         self._cursor = _BrokerCursor(connection, page.next_offset or offset)
         return page
 
@@ -151,10 +150,11 @@ class SharedPollSource(PollSource):
         self,
         client: Client,
         fields: Mapping[str, object],
+        check: TruncationCheck,
         shared_fetcher: SharedFetcher,
         state: PartitionState,
     ) -> None:
-        super().__init__(client, fields, long_poll=False)
+        super().__init__(client, fields, check, long_poll=False)
         self._lazy_connection = shared_fetcher.connection
         self._shared_fetcher = shared_fetcher
         self._state = state
@@ -260,6 +260,7 @@ class Fetcher:
         client: Client,
         topic: str,
         *,
+        group: str | None,
         committed_only: bool,
         push: bool,
         reset: Reset,
@@ -273,7 +274,7 @@ class Fetcher:
         self._on_progress = on_progress
         #: Group name for fetch requests. It is unique, so the broker has no offsets for it.
         self._group_name = f"reader-{client.unique_name()}"
-        self.truncation_check = TruncationCheck(client, topic, self._group_name)
+        self.truncation_check = TruncationCheck(client, topic, self._group_name, group)
         self._shared_fetcher = SharedFetcher(client, topic)
         self._connection_count = 0
         #: The partitions whose lost marker has been logged.
@@ -307,7 +308,10 @@ class Fetcher:
             fields[REPORT_BLOCKED_FIELD] = True
         if self._connection_count >= _MAX_CONNECTIONS:
             await self._fetch_shared(
-                SharedPollSource(self._client, fields, self._shared_fetcher, state), state
+                SharedPollSource(
+                    self._client, fields, self.truncation_check, self._shared_fetcher, state
+                ),
+                state,
             )
         # The shared fetch returns at the stop offset, or when a connection has become available.
         if state.at_end:
@@ -316,10 +320,12 @@ class Fetcher:
         source = (
             StreamSource(self._client, fields)
             if self._push
-            else PollSource(self._client, fields, long_poll)
+            else PollSource(self._client, fields, self.truncation_check, long_poll)
         )
         self._connection_count += 1
         try:
+            if self._push:  # the first frame of an idle stream takes seconds
+                await self._remember_log(state)
             while not state.at_end:
                 # Keep the page until the next one is there. Otherwise malloc returns its memory to
                 # the system in between, and the page faults make reading much slower.
@@ -337,9 +343,7 @@ class Fetcher:
         """
         try:
             if not state.at_end:  # the wait for a fetch slot can be long enough for a recovery
-                await self._retry_during_outage(
-                    state, partial(self.truncation_check.check_and_remember, state)
-                )
+                await self._remember_log(state)
             while not state.at_end:
                 if state.stop_offset is None and self._connection_count < _MAX_CONNECTIONS:
                     return
@@ -348,6 +352,11 @@ class Fetcher:
                     await state.wait_for_capacity(1)
         finally:
             await source.close()
+
+    async def _remember_log(self, state: PartitionState) -> None:
+        await self._retry_during_outage(
+            state, partial(self.truncation_check.check_and_remember, state)
+        )
 
     async def close(self) -> None:
         """Close the shared connection. End the calls of :meth:`fetch` first."""

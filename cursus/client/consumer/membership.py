@@ -148,6 +148,15 @@ class Membership:
         await asyncio.wait([joined, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
         return joined.done() and not self._closing
 
+    async def wait_for_rebalance(self, deadline: float) -> bool:
+        """Wait during a join until another one is due. Return False at the deadline."""
+        if asyncio.get_running_loop().time() >= deadline:
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await self._rejoin_requested.wait()
+        return self._rejoin_requested.is_set()
+
     async def commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Commit the next offset of each given partition."""
         fields = {**self._member_fields(self.assignment), "offsets": format_offsets(offsets)}

@@ -58,12 +58,28 @@ class PartitionState:
         self._awaits_first_page = position < self.first_seen.latest
         #: Identifies the last fetched record, so that a truncated or recreated log is noticed.
         self.last_fingerprint: Fingerprint | None = None
+        #: The offset before the first fetch, if its record was missing or damaged at the time.
+        self.gap_offset: int | None = None
+        #: The first offset of a new group, until the broker has accepted it as a commit.
+        self.unstored_commit: int | None = None
         #: The records of the open page that the application has not received.
         self.undelivered: Iterator[Record] = iter(())
         #: The offset after the last fetched record that is meant for the application.
         self._records_end = position
         self._pages: deque[FetchedPage] = deque()
         self._page_taken = asyncio.Event()
+
+    def restart(self) -> PartitionState:
+        """Return a state that begins at the committed offset, and knows the same about the log."""
+        state = PartitionState(self.partition, self.committed, self.stop_offset, self.first_seen)
+        state.last_fingerprint, state.gap_offset = self.last_fingerprint, self.gap_offset
+        state.unstored_commit = self.unstored_commit
+        return state
+
+    @property
+    def stored_commit(self) -> int:
+        """The least offset that the group must have at the broker."""
+        return 0 if self.committed == self.unstored_commit else self.committed
 
     @property
     def has_batch(self) -> bool:
@@ -111,7 +127,7 @@ class PartitionState:
         if (records_end := page.find_records_end(self.stop_offset)) is not None:
             self._records_end = records_end
             self._pages.append(page)
-        self.last_fingerprint = page.last_fingerprint
+        self.last_fingerprint, self.gap_offset = page.last_fingerprint, None
         self.skip_to(page.next_offset)
 
     def skip_to(self, offset: int) -> None:

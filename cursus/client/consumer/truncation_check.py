@@ -10,11 +10,12 @@ first response on each connection, and the consumer runs them before it rejoins 
 - The last record that was read is the same, unless retention or compaction has removed it.
 
 A *fingerprint* is the offset of a record, a hash of its contents, and its producer. Until the
-consumer has read a record, the checks use the fingerprint of another one, or else the first and
-last offset of the log.
+consumer has read a record, the checks use the fingerprint of another one.
 
 A recovery writes all topics again, under its own producer ID and with a new epoch. It also
-renumbers a partition that lacks any record, and the checks then fail. The others can be read on.
+renumbers a partition that lacks any record. So a recovered partition is read on only if the
+fingerprint shows that no offset up to the consumer's has moved. Where the fingerprint cannot tell
+whether there was a recovery, any other sign of one fails the check.
 
 Each request is sent once, because the callers retry, with their own time limits.
 
@@ -42,49 +43,99 @@ _RETRY_SECONDS: Final = 0.05
 #: After a recovery, the last record must differ from this many records before it.
 _DISTINCT_RECORDS: Final = 1000
 _PEEK_RECORDS: Final = 100
-
-
-def log_replaced_error(client: Client, topic: str) -> NotFound:
-    """Return the error for a log that is not the one that the consumer was reading."""
-    topic = client.shared.get_sent_name("topic", topic)
-    text = (
-        f"topic {topic} was deleted or truncated while it was read, or a recovery has changed its "
-        "offsets; start a new consumer"
-    )
-    return NotFound(text, code="removed", host=str(client.address))
+_RESTORE: Final = RESTORE_PRODUCER.encode()
 
 
 class TruncationCheck:
     """Checks that the logs of a topic were not replaced.
 
-    ``group_name`` is used in its fetch requests. That group has no committed offsets.
+    ``reader_name`` is the group of its fetch requests, which has no committed offsets. ``group`` is
+    the consumer's own.
     """
 
-    def __init__(self, client: Client, topic: str, group_name: str) -> None:
+    def __init__(self, client: Client, topic: str, reader_name: str, group: str | None) -> None:
         #: The lifecycle epoch of the topic when the consumer started.
         self.epoch: int | None = None
+        #: Has a check passed although the log was recovered?
+        self.has_seen_recovery = False
         self._client = client
         self._topic = topic
-        self._group_name = group_name
+        self._reader_name = reader_name
+        self._group = group
+
+    def make_error(self) -> NotFound:
+        """Return the error for a log that is not the one that the consumer was reading."""
+        get_name = self._client.shared.get_sent_name
+        advice = "start a new consumer"
+        if self._group is not None:
+            advice = (
+                "after a recovery, wait until the operator has restored the offsets of group "
+                f"{get_name('group', self._group)}, and only then {advice}"
+            )
+        text = (
+            f"topic {get_name('topic', self._topic)} was deleted or truncated while it was read, "
+            f"or a recovery may have changed its offsets; {advice}"
+        )
+        return NotFound(text, code="removed", host=str(self._client.address))
 
     async def check(self, state: PartitionState) -> None:
         """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
-        if (last := state.last_fingerprint) is not None:
-            await self.check_end(state)
-            current = await self.read_fingerprint(state.partition, last.offset)
-            if current is not None and current != last:
-                if not await self._is_recovered_in_place(state.partition, last, current):
-                    raise log_replaced_error(self._client, self._topic)
-                if state.last_fingerprint is last:
-                    state.last_fingerprint = current
-        elif state.fetch_offset and state.was_requested:
-            seen = state.first_seen
-            for item in await self._list_offsets(state):
-                if item.earliest < seen.earliest or item.leo < seen.latest:
-                    raise log_replaced_error(self._client, self._topic)
-        else:  # no record can be skipped, or the consumer has only just seen the log
-            return
+        if state.last_fingerprint is None and not (state.fetch_offset and state.was_requested):
+            return  # no record can be skipped, or the consumer has only just seen the log
+        await self.check_end(state)
+        if not await self._may_continue(state):
+            raise self.make_error()
         await self.check_topic()
+
+    async def _may_continue(self, state: PartitionState) -> bool:
+        if (last := state.last_fingerprint) is None:
+            return not await self._has_sign_of_new_log(state)
+        # A record that keeps its offset proves nothing about the offsets after it.
+        covers_position = last.offset + 1 >= state.scanned_offset
+        current = await self.read_fingerprint(state.partition, last.offset)
+        if current is None:
+            return not await self._has_sign_of_new_log(state)
+        if current == last:
+            # A second recovery writes a restored record exactly as the first one did.
+            is_proof = covers_position or last.producer != _RESTORE
+            return is_proof or not await self._has_sign_of_new_log(state)
+        if not (
+            covers_position and await self._is_recovered_in_place(state.partition, last, current)
+        ):
+            return False
+        self.has_seen_recovery = True
+        if state.last_fingerprint is last:
+            state.last_fingerprint = current
+        return True
+
+    async def _has_sign_of_new_log(self, state: PartitionState) -> bool:
+        """Is there a change that no restart, retention or compaction can have made?"""
+        partition, seen, last = state.partition, state.first_seen, state.last_fingerprint
+        gap, commit = state.gap_offset, state.stored_commit
+        for item in await self._list_offsets(state):
+            if item.earliest < seen.earliest or item.leo < min(seen.latest, state.fetch_offset):
+                return True
+            # Restored records come first in a log, so none can have followed ``last``.
+            if last is not None and last.producer != _RESTORE:
+                for offset in last.offset, last.offset + 1:
+                    if await self.is_restored(partition, max(offset, item.earliest)):
+                        return True
+        if gap is not None and await self.read_fingerprint(partition, gap) is not None:
+            return True
+        if self._group is None or not commit:
+            return False
+        try:
+            fields = {"group": self._group, "partition": partition}
+            response = await self._ask(Command.FETCH_OFFSET, fields)
+        except NotFound:
+            return True
+        return int(responses.parse_fields(response)["offset"]) < commit
+
+    async def is_restored(self, partition: int, offset: int) -> bool:
+        """Has a recovery written the first record from an offset on?"""
+        page = await self.peek(partition, offset, count=1)
+        first = None if page is None else page.last_fingerprint
+        return first is not None and first.producer == _RESTORE
 
     async def _is_recovered_in_place(
         self, partition: int, last: Fingerprint, current: Fingerprint
@@ -94,7 +145,7 @@ class TruncationCheck:
         A recovery moves records only to lower offsets. So if an earlier record has the same
         contents, that may be the copy, and ``current`` a record that the consumer has not read.
         """
-        if current.producer != RESTORE_PRODUCER.encode() or current.digest != last.digest:
+        if current.producer != _RESTORE or current.digest != last.digest:
             return False
         offset = max(0, last.offset - _DISTINCT_RECORDS)
         while offset < last.offset:
@@ -111,13 +162,22 @@ class TruncationCheck:
     async def check_and_remember(self, state: PartitionState) -> None:
         """Check the log. If the consumer has read no record, get a fingerprint for the next check.
 
-        The record before the start offset is best, because later ones can move without harm.
+        The record before the start offset is best, because later ones can move without harm. An
+        earlier one shows only whether there was a recovery.
         """
         await self.check(state)
-        if state.fetch_offset:
-            for end in dict.fromkeys((state.fetch_offset, state.first_seen.latest)):
-                if state.last_fingerprint is None and end:
-                    state.last_fingerprint = await self.read_fingerprint(state.partition, end - 1)
+        start, seen = state.fetch_offset, state.first_seen
+        if not start or state.last_fingerprint is not None:
+            return
+        earlier = (start - 1 - 2**power for power in range(start.bit_length()))
+        others = (seen.latest - 1, *earlier, seen.earliest)
+        found = await self.read_fingerprint(state.partition, start - 1)
+        if found is None and start <= seen.latest:
+            state.gap_offset = start - 1
+        for offset in dict.fromkeys(others):
+            if found is None and seen.earliest <= offset < seen.latest:
+                found = await self.read_fingerprint(state.partition, offset)
+        state.last_fingerprint = state.last_fingerprint or found
 
     async def check_topic(self) -> None:
         """Check only that the topic exists and has not been truncated.
@@ -132,14 +192,14 @@ class TruncationCheck:
                 response = await self._ask(Command.METADATA, {})
                 epoch = responses.parse_definition(response).lifecycle_epoch
             except NotFound as error:
-                raise log_replaced_error(self._client, self._topic) from error
+                raise self.make_error() from error
             except Conflict as error:
                 if error.code != LIFECYCLE_PENDING or loop.time() > deadline:
                     raise
                 await asyncio.sleep(_RETRY_SECONDS)
         if self.epoch is not None:
             if epoch > self.epoch:
-                raise log_replaced_error(self._client, self._topic)
+                raise self.make_error()
             self.epoch = epoch  # a lower one belongs to a new log, which the fingerprints judge
 
     async def check_end(self, state: PartitionState) -> None:
@@ -148,7 +208,7 @@ class TruncationCheck:
         if last is not None:
             for item in await self._list_offsets(state):
                 if item.leo <= last.offset:  # leo: log end offset
-                    raise log_replaced_error(self._client, self._topic)
+                    raise self.make_error()
 
     async def _list_offsets(self, state: PartitionState) -> list[responses.PartitionOffsets]:
         fields = {"partition": state.partition}
@@ -168,7 +228,7 @@ class TruncationCheck:
     async def peek(self, partition: int, offset: int, count: int) -> FetchedPage | None:
         """Return up to ``count`` records, also markers, or ``None`` if they cannot be read."""
         fields: dict[str, object] = {"partition": partition, "offset": offset}
-        fields |= {"group": self._group_name, "member": self._group_name, "generation": 0}
+        fields |= {"group": self._reader_name, "member": self._reader_name, "generation": 0}
         fields |= {"isolation": "read_uncommitted", "batch": count}
         try:
             return FetchedPage(await self._ask(Command.CONSUME, fields), self._topic)

@@ -216,7 +216,7 @@ def reset(
             new_offsets,
             execute=execute,
             as_json=as_json,
-            name_groups=bool(file),
+            from_file=bool(file),
             to=to,
         )
         unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
@@ -245,7 +245,7 @@ async def _move_groups(
     *,
     execute: bool,
     as_json: bool,
-    name_groups: bool,
+    from_file: bool,
     to: str | None,
 ) -> set[str]:
     """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
@@ -259,14 +259,16 @@ async def _move_groups(
             plans[group] = await _plan_moves(client, group, offsets)
             if since:
                 _announce_move_to_time(group, plans[group], since)
-            if refusal := await _find_obstacle(client, group, plans[group], execute, since):
+            if refusal := await _find_obstacle(
+                client, group, plans[group], execute, since, from_file=from_file
+            ):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
-            if not name_groups:  # nobody has typed the names in a file
+            if not from_file:  # nobody has typed the names in a file
                 await add_suggestion(client, error)
             refusals[group] = str(error)
     rows = [
-        _build_row(move, group if name_groups else None)
+        _build_row(move, group if from_file else None)
         for group, moves in plans.items()
         for move in moves
     ]
@@ -278,7 +280,7 @@ async def _move_groups(
             ):
                 refusals[group] = refusal
     for group, refusal in refusals.items():
-        print_message(f"error: group {group}: {refusal}" if name_groups else f"error: {refusal}")
+        print_message(f"error: group {group}: {refusal}" if from_file else f"error: {refusal}")
     if to is not None and rows:
         log_ends = (move.log_end for moves in plans.values() for move in moves)
         warn_if_offset_looks_like_time("--to", to, log_ends)
@@ -499,13 +501,21 @@ async def _plan_moves(client: Client, group: str, new_offsets: _NewOffsets) -> l
 
 
 async def _find_obstacle(
-    client: Client, group: str, moves: Sequence[_Move], execute: bool, since: str | None
+    client: Client,
+    group: str,
+    moves: Sequence[_Move],
+    execute: bool,
+    since: str | None,
+    *,
+    from_file: bool,
 ) -> str | None:
     """Return any reason against moving a group. ``since`` is a time of ``--to``."""
     if backwards := [
         f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
     ]:
-        problem = f"the offset of {', '.join(backwards)} cannot move back (offset_regression)"
+        if from_file:
+            return _describe_passed_offsets(join_first(backwards), moves)
+        problem = f"the offset of {join_first(backwards)} cannot move back (offset_regression)"
         if since:
             return f"{problem}. {describe_replay(moves[0].topic, since)}"
         return f"{problem}; to read these records again, use a new group"
@@ -519,6 +529,27 @@ async def _find_obstacle(
         names = ", ".join(member.member_id for member in members)
         return f"the group has members; stop them first: {names}"
     return None
+
+
+def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
+    """Say what it means that a group is ahead of a file, and how to move its other partitions."""
+    text = (
+        f"it is already past the file's offsets in {where}, so it was not moved "
+        "(offset_regression). Unless another reset has moved it, its consumers have run since the "
+        "recovery: those that kept running have restored their own offsets, and new ones have "
+        "read old records again"
+    )
+    behind: dict[str, list[str]] = {}
+    for move in moves:
+        if move.old < move.new:
+            behind.setdefault(move.topic, []).append(f"--partition {move.partition}")
+    if not behind:
+        return f"{text}. No partition is behind the file, so there is nothing left to restore"
+    options = ", and with ".join(f"`--topic {name} {' '.join(it)}`" for name, it in behind.items())
+    return (
+        f"{text}. Other partitions are still behind the file. To move them, stop the consumers, "
+        f"and repeat the command with the group's name and {options}"
+    )
 
 
 async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move]) -> str | None:

@@ -71,6 +71,18 @@ def test_a_mistyped_name_gets_a_suggestion_from_the_file(cursus, restore_to_new_
         assert reset(cursus, "a", "--topic=order").err.endswith("; did you mean 'orders'?\n")
 
 
+def test_a_group_that_is_past_the_file_learns_what_is_left(cursus, restore_to_new_broker):
+    with restore_to_new_broker("a") as (client, _):
+        cursus("offset", "reset", "watch", "--topic=audit", "--to=7", "--execute")
+        result = reset(cursus, "a", "watch")
+        assert result.status == 1
+        assert "already past the file's offsets in audit partition 0" in result.err
+        assert "new group" not in result.err
+        assert reset(cursus, "a", "watch", *result.err.split("`")[1].split()).status == 0
+        assert [client.committed("watch", topic, 0) for topic in ("audit", "orders")] == [7, 5]
+        assert "nothing left to restore" in reset(cursus, "a", "watch").err
+
+
 def test_the_file_of_another_recovery_moves_no_group(cursus, restore_to_new_broker):
     with restore_to_new_broker("first"):
         pass

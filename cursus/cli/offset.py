@@ -534,7 +534,7 @@ async def _find_obstacle(
 def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
     """Say what it means that a group is ahead of a file, and how to move its other partitions."""
     text = (
-        f"it is already past the file's offsets in {where}, so it was not moved "
+        f"it is already past the file's offsets for {where}, so it was not moved "
         "(offset_regression). Unless another reset has moved it, its consumers have run since the "
         "recovery: those that kept running have restored their own offsets, and new ones have "
         "read old records again"

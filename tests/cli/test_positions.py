@@ -76,7 +76,7 @@ def test_a_group_that_is_past_the_file_learns_what_is_left(cursus, restore_to_ne
         cursus("offset", "reset", "watch", "--topic=audit", "--to=7", "--execute")
         result = reset(cursus, "a", "watch")
         assert result.status == 1
-        assert "already past the file's offsets in audit partition 0" in result.err
+        assert "already past the file's offsets for audit partition 0" in result.err
         assert "new group" not in result.err
         assert reset(cursus, "a", "watch", *result.err.split("`")[1].split()).status == 0
         assert [client.committed("watch", topic, 0) for topic in ("audit", "orders")] == [7, 5]

@@ -206,6 +206,38 @@ def test_a_consumer_without_proof_of_its_offset_outlasts_a_restart_but_no_recove
             assert ("wait until the operator" in str(raised.value)) == bool(consumer.inner.group)
 
 
+def test_compaction_is_no_recovery_and_a_new_group_restores_its_last_commit(site):
+    site.create("state", cleanup_policy="compact")
+    site.send("state", ["cold"])
+    site.send("first", ["before"])
+    site.create("other")
+    site.send("other", ["bad", "good"])
+    damage(site, "other", b"bad")
+    site.commit("idle", "other", 2)
+    site.run("systemctl start cursus")
+    with ExitStack() as stack:
+        late = open_consumer(stack, site, "first", group="late", start="latest")
+        publish(site, "first", ["after"])
+        assert late.get(60).value == b"after"
+        late.commit()
+        recover(site, before_start=lambda: site.send("state", ["hot"]))
+        client = connect(stack, site)
+        wait_for(lambda: client.committed("late", "first", 0))
+        assert client.committed("late", "first", 0) == 2
+
+        consumers = [open_consumer(stack, site, "state", **it) for it in ({}, {"group": "g"})]
+        for consumer in consumers:
+            assert [consumer.get(60).value for _ in range(2)] == [b"cold", b"hot"]
+        consumers[1].commit()
+        site.run("systemctl stop cursus")
+        site.send("state", ["hot"] * 8, roll=True)
+        with site.storage() as storage:
+            storage.compact("state", 0)
+        site.run("systemctl start cursus")
+        assert site.read("state") == ["cold", "hot"]
+        assert [consumer.get(60).offset for consumer in consumers] == [9, 9]
+
+
 def test_a_member_does_not_reread_the_partition_of_another_after_a_recovery(site, monkeypatch):
     """In group ``both``, the other member comes back. In the others, it has ended."""
     monkeypatch.setattr(consumer_module, "_LATE_MEMBER_SECONDS", 6, raising=False)

@@ -134,6 +134,8 @@ def warn_of_passed_records(passed: Sequence[PassedRange]) -> str:
         "If retention has deleted them, the broker's log names the groups that had not read them. "
         "The application can process missed records from the files of the salvage, which have "
         f"these offsets, and whose {FILE_NAME} lists them all under `passed_records`. "
+        "First check which of them its own data lacks, because a group that had read them in "
+        "time would process them twice. "
         "Only if a group can safely repeat all its work in a partition, you can instead set its "
         "`offset` in the file to 0."
     )

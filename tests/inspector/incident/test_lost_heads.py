@@ -153,8 +153,9 @@ def test_a_group_gets_just_the_records_that_it_has_skipped(site):
     site.take(verdict)
     report = " ".join((site.work / "logs-recovered-report.txt").read_text().split())
     assert warning in report
+    assert "a group that had read them in time would process them twice" in report
     assert 'a backup has lost records of "receipts" that this result lacks' in report.lower()
-    section = PAGE.partition("### Records that a group has passed")[2]
+    section = PAGE.partition("### Groups that have passed restored records")[2]
     command = textwrap.dedent(re.search(r"(?:\n    .*)+", section)[0])
     lines = site.run(command.replace("new-salvage", "logs-recovered-salvage"))
     site.run(f"printf %s {shlex.quote(lines)} | cursus produce --jsonl")

@@ -82,16 +82,18 @@ def _any_group(self: Groups, group: str) -> Any:
     return self._groups[names[0]].state if group in self._groups else None
 
 
-async def _repeat_last_record(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+async def _repeat_last_record(
+    services: Any, partition: Partition, offset: int, *rest: Any, **options: Any
+) -> Any:
     """Read from the record before the next one."""
-    return await _fetch_page(services, partition, max(offset - 1, 0), *rest)
+    return await _fetch_page(services, partition, max(offset - 1, 0), *rest, **options)
 
 
 def _not_written(
     self: Groups, group: str, topic: str, offsets: Iterable[tuple[int, int]]
 ) -> Accepted:
     """Accept a commit, and do not write it."""
-    return Accepted(self._internal(0).log, range(0), 0)
+    return Accepted(self._log_of(0), range(0), 0)
 
 
 def _first_partition(
@@ -134,9 +136,11 @@ def _first_of_topic(services: Any, session: Any, wanted: Any, **more: Any) -> li
     return [services.storage.topics.partition(partition.key[0], 0) for partition in found]
 
 
-async def _skip_one_record(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+async def _skip_one_record(
+    services: Any, partition: Partition, offset: int, *rest: Any, **options: Any
+) -> Any:
     """Skip the next record."""
-    return await _fetch_page(services, partition, offset + 1, *rest)
+    return await _fetch_page(services, partition, offset + 1, *rest, **options)
 
 
 def _nothing(_self: Any) -> None:

@@ -40,7 +40,10 @@ def test_a_seed_repeats_itself() -> None:
 
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("bug", MUTANTS, ids=lambda bug: bug.broken)
-def test_a_mutant_is_found(bug: Mutant) -> None:
+def test_a_mutant_is_found(bug: Mutant, caplog) -> None:
     with bug.applied():
         seeds = [KNOWN_SEEDS.get(bug.broken, 0), *range(MAX_SEEDS)]
         assert any(simulate_broker(seed).violation for seed in seeds)
+    # A mutant that no longer fits the server's code crashes, and then its bug is never tried.
+    assert "failed: TypeError" not in caplog.text
+    assert "failed: AttributeError" not in caplog.text

@@ -45,8 +45,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
     """Is this a topic directory, log, manifest or journal that was renamed or compressed?"""
     directory, _, name = entry.path.rpartition("/")
     if entry.type == "directory":
-        topic = read_topic_name(evidence, entry.path)
-        return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
+        return _find_former_topic(evidence, entry.path) is not None
     if entry.type != "file":
         return False
     if layout.parse_rescued_name(entry.path):  # the broker itself has given it this name
@@ -63,6 +62,13 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
     return _is_renamed_log(evidence, entry.path)
 
 
+def _find_former_topic(evidence: Evidence, directory: str) -> str | None:
+    """Return the topic whose directory this was, or ``None`` if it was not renamed."""
+    topic = read_topic_name(evidence, directory)
+    is_missing = topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
+    return topic if is_missing else None
+
+
 def _is_renamed_log(evidence: Evidence, path: str) -> bool:
     """Does this file in a topic directory have the content that its proper name has lost?
 
@@ -74,7 +80,7 @@ def _is_renamed_log(evidence: Evidence, path: str) -> bool:
     head = _read_head(evidence, path)
     if head is None:
         return False
-    topic_record = _find_record_of_topic(head, directory)
+    topic_record = _find_record_of_directory(evidence, head, directory)
     looks_like_log = topic_record is not None or head.startswith(_ZERO_LENGTH)
     if looks_like_log and _was_copytruncated(evidence, f"{directory}/{former_name}"):
         return True
@@ -85,19 +91,27 @@ def _is_renamed_log(evidence: Evidence, path: str) -> bool:
     return _is_missing_or_empty(evidence, f"{directory}/{former_name}")
 
 
-def _find_record_of_topic(data: bytes, topic: str) -> record.Record | None:
-    """Return the first record in ``data``, if it belongs to ``topic``."""
+def _find_record_of_directory(
+    evidence: Evidence, data: bytes, directory: str
+) -> record.Record | None:
+    """Return the first record in ``data``, if it belongs to the topic in ``directory``."""
     if (match := _find_first_record(data)) is None:
         return None
     _, first = match
-    return first if os.fsdecode(first.topic) == topic else None
+    topic = os.fsdecode(first.topic)
+    return first if topic == directory or topic == _find_former_topic(evidence, directory) else None
 
 
 def _was_copytruncated(evidence: Evidence, path: str) -> bool:
     """Does this log begin with zeros, as after logrotate's ``copytruncate`` of an open log?"""
     entry = evidence.get(path)
-    is_log = entry is not None and entry.type == "file" and entry.kind is FileKind.SEGMENT_LOG
+    is_log = entry is not None and entry.type == "file" and _is_log_name(os.path.basename(path))
     return is_log and (_read_head(evidence, path) or b"").startswith(_ZERO_LENGTH)
+
+
+def _is_log_name(name: str) -> bool:
+    """Is this the name of a segment log? ``Entry.kind`` also depends on the directory's name."""
+    return layout.classify(("topic", name), directory=False).kind is FileKind.SEGMENT_LOG
 
 
 def _is_missing_or_empty(evidence: Evidence, path: str) -> bool:
@@ -107,11 +121,14 @@ def _is_missing_or_empty(evidence: Evidence, path: str) -> bool:
 
 
 def read_topic_name(evidence: Evidence, directory: str) -> str | None:
-    """Return the topic of the first readable record in the logs of a directory."""
-    for entry in evidence.children(directory):
-        kind = layout.classify(("topic", os.path.basename(entry.path)), directory=False).kind
-        is_log = entry.type == "file" and kind is FileKind.SEGMENT_LOG
-        if is_log and (match := first_record(evidence, entry.path)):
+    """Return the topic of the first readable record in the logs of a directory.
+
+    Logs whose names have got a suffix, such as ``.gz``, count only if no other has a record.
+    """
+    names = [os.path.basename(it.path) for it in evidence.children(directory) if it.type == "file"]
+    logs = [name for name in names if _is_log_name(layout.former_name(name) or name)]
+    for name in sorted(logs, key=_is_log_name, reverse=True):
+        if match := first_record(evidence, f"{directory}/{name}"):
             _, first = match
             return os.fsdecode(first.topic)
     return None

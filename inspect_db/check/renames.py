@@ -11,6 +11,9 @@ For example, somebody has compressed a segment to ``….log.gz``, so a broker mi
    that retention has removed never comes back.
 3. Repeat the startup check with the old names. If it contradicts any of them, revert nothing.
 
+The files in a renamed topic directory can be recognised only under the directory's old name, so
+the steps are then repeated for them.
+
 A file that a broker has *rescued* after its deletion needs only the last step, because its name
 proves where it belongs. It comes back even if that step contradicts another file.
 
@@ -106,21 +109,47 @@ def with_renames_reverted(
     for other reasons.
     """
     with ExitStack() as stack:
-        renames: list[Rename] = []
-        if plan.release.age == "current" and (faults := select_faults(plan.findings)):
-            rescued = _find_rescued(evidence, plan, faults)
-            others = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
-            renames = [*rescued.values(), *(it for it in others if it.original not in rescued)]
-        renames, unpacked_paths = _unpack_compressed(evidence, renames, stack)
-        while renames:
-            view = _RevertedView(evidence, renames, unpacked_paths)
-            reverted_plan = startup.plan(view, config, plan.as_of)
-            confirmed = [item for item in renames if _is_confirmed(item, reverted_plan)]
-            if confirmed == renames:
-                yield view, reverted_plan, tuple(renames)
-                return
-            renames, unpacked_paths = [item for item in confirmed if item.is_rescued], {}
-        yield evidence, plan, ()
+        view, view_plan, renames = _revert_renames(evidence, plan, config, stack)
+        folders = {it.original: it.current_path for it in renames if view.children(it.original)}
+        if folders:
+            view, view_plan, inner = _revert_renames(view, view_plan, config, stack, folders)
+            renames += (
+                replace(item, current_path=locate_on_disk(item.current_path, folders))
+                for item in inner
+            )
+        yield view, view_plan, tuple(renames)
+
+
+def locate_on_disk(path: str, current_paths: Mapping[str, str]) -> str:
+    """Return where ``path`` is while its directory has the name that ``current_paths`` gives it."""
+    folder = os.path.dirname(path)
+    return os.path.join(current_paths.get(folder, folder), os.path.basename(path))
+
+
+def _revert_renames(
+    evidence: Evidence,
+    plan: Plan,
+    config: StartupConfig | None,
+    stack: ExitStack,
+    folders: Collection[str] = (),
+) -> tuple[Evidence, Plan, list[Rename]]:
+    """Take the three steps once. If there are ``folders``, revert only the files in them."""
+    renames: list[Rename] = []
+    if plan.release.age == "current" and (faults := select_faults(plan.findings)):
+        rescued = _find_rescued(evidence, plan, faults)
+        others = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
+        renames = [*rescued.values(), *(it for it in others if it.original not in rescued)]
+    if folders:
+        renames = [item for item in renames if os.path.dirname(item.current_path) in folders]
+    renames, unpacked_paths = _unpack_compressed(evidence, renames, stack)
+    while renames:
+        view = _RevertedView(evidence, renames, unpacked_paths)
+        reverted_plan = startup.plan(view, config, plan.as_of)
+        confirmed = [item for item in renames if _is_confirmed(item, reverted_plan)]
+        if confirmed == renames:
+            return view, reverted_plan, renames
+        renames, unpacked_paths = [item for item in confirmed if item.is_rescued], {}
+    return evidence, plan, []
 
 
 @contextmanager
@@ -507,6 +536,8 @@ class _RevertedView:
     ) -> None:
         self._real = evidence
         self.rescued_paths = {item.original for item in renames if item.is_rescued}
+        if isinstance(evidence, _RevertedView):
+            self.rescued_paths |= evidence.rescued_paths
         self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
         self._unpacked_paths = {item.original: path for item, path in unpacked_paths.items()}
         # The real path of each entry that the view shows under another path.

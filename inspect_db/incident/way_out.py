@@ -38,7 +38,7 @@ from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
-from inspect_db.check.renames import UNPACK_COMMANDS, Rename
+from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
 from inspect_db.check.steps import PlannedStep, add_notes
 from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import causes, output_folder
@@ -261,7 +261,26 @@ def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Pla
 
 
 def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> PlannedStep:
-    """Return the step that reverts renames. Files with swapped names are moved aside first."""
+    """Return the step that reverts renames. The files in a renamed directory come before it."""
+    current_paths = {item.original: item.current_path for item in renames}
+    inner, outer = [], []
+    for item in renames:
+        if os.path.dirname(item.original) in current_paths:
+            inner.append(replace(item, original=locate_on_disk(item.original, current_paths)))
+        else:
+            outer.append(item)
+    command = " && ".join(_format_moves(context, inner) + _format_moves(context, outer))
+    if any(item.is_rescued for item in renames):
+        return PlannedStep("repair", "Put back what the broker has saved.", command).with_notes(
+            "before", "Make sure that no program deletes files in the log directory any more."
+        )
+    return PlannedStep("repair", "Undo the rename.", command).with_notes(
+        "after", "The startup check then passes."
+    )
+
+
+def _format_moves(context: CommandContext, renames: Sequence[Rename]) -> list[str]:
+    """Return the commands that revert renames. Files with swapped names are moved aside first."""
     swapped_names = {item.current_path for item in renames} & {item.original for item in renames}
     temp_suffix = ".renaming" if swapped_names else ""
     preparations, moves = [], []
@@ -275,14 +294,7 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Pla
             preparations.append(f"mv -T {context.quote_path(path)} {staged_path}")
         if path + temp_suffix != item.original:
             moves.append(f"mv -T {staged_path} {context.quote_path(item.original)}")
-    command = " && ".join(preparations + moves)
-    if any(item.is_rescued for item in renames):
-        return PlannedStep("repair", "Put back what the broker has saved.", command).with_notes(
-            "before", "Make sure that no program deletes files in the log directory any more."
-        )
-    return PlannedStep("repair", "Undo the rename.", command).with_notes(
-        "after", "The startup check then passes."
-    )
+    return preparations + moves
 
 
 def build_save_transactions_step(

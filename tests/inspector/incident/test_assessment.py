@@ -81,6 +81,14 @@ def exchange(logs):
         (logs / one).rename(logs / other)
 
 
+def rename_folder_after(accident, name):
+    return lambda logs: (accident(logs), (logs / "rides").rename(logs / name))
+
+
+def compress(*names):
+    return lambda logs: subprocess.run(["gzip", *names], cwd=logs, check=True)
+
+
 RENAMES = {
     "folder": (lambda logs: (logs / "rides").rename(logs / "rides.old"), 30),
     "odd folder": (lambda logs: (logs / "rides").rename(logs / "-rides $(id)\n"), 30),
@@ -91,6 +99,9 @@ RENAMES = {
     "gzip": (lambda logs: rotate(logs, ".1.gz", gzip.compress), 10),
     "xz": (lambda logs: rotate(logs, ".xz", lzma.compress), 10),
     "exchanged": (exchange, 20),
+    "rotated in a folder": (rename_folder_after(lambda logs: rotate(logs, ".1"), "rides.old"), 30),
+    "gzip in an odd folder": (rename_folder_after(compress(SECOND), "rides (old)"), 30),
+    "only gzip in a folder": (rename_folder_after(compress(FIRST, SECOND, ACTIVE), "old"), 30),
     "manifest": (lambda logs: (logs / layout.MANIFEST).rename(f"{logs / layout.MANIFEST}~"), None),
     "journal": (lambda logs: (logs / layout.JOURNAL).rename(f"{logs / layout.JOURNAL}.1"), None),
 }

@@ -465,6 +465,21 @@ def test_the_records_that_copytruncate_has_moved_are_saved(logs):
     assert any(" recover " in (step["command"] or "") for step in document["way_out"])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("folder", ["rides-backup", "rides (old)"])
+def test_the_steps_reach_their_end_after_copytruncate_in_a_renamed_folder(logs, folder):
+    data = (logs / ACTIVE).read_bytes()
+    cut = len(data) // 10 * 7
+    (logs / f"{ACTIVE}.1").write_bytes(data[:cut])
+    (logs / ACTIVE).write_bytes(bytes(cut) + data[cut:])
+    (logs / "rides").rename(logs / folder)
+    steps = verdict_document(logs)["way_out"]
+    offline = ("inspect-db recover", "cursus replace")
+    follow({"way_out": [it for it in steps if (it["command"] or "").startswith(offline)]})
+    assert not (logs / folder).exists()
+    assert save(logs)[1] == RIDES
+
+
 def test_a_topic_that_only_the_journal_still_has_gets_the_settings_of_a_copy(logs, tmp_path):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.create_topic("payments", {"auth_policy": "acl", "read_acl": ["hr"]})

@@ -93,6 +93,8 @@ class Loss:
     holes: list[tuple[int, int]] = field(default_factory=list)
     #: How many offsets in the holes had no record to lose, mostly because they were markers.
     markers: Count = Count()
+    #: How many offsets in the holes retention may have removed, although a backup has them.
+    possibly_expired: int = 0
     #: The records that may have followed ``end``.
     lost_after_end: Count = Count()
     #: The offsets of readable records that a restore does not send: events after a missing version
@@ -192,6 +194,9 @@ def count_loss(
     loss.holes = [
         (max(start, first_unexpired), stop) for start, stop in loss.holes if stop > first_unexpired
     ]
+    if not log.gap_classifier.segment_bases:  # nothing shows where the log began
+        later_offsets = loss.count_hole_offsets(log.possibly_expired_below)
+        loss.possibly_expired = loss.count_hole_offsets() - later_offsets
     # A doubtful record whose offset is in a hole is counted there.
     loss.untrusted_offsets = sorted(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)

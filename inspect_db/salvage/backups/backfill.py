@@ -293,6 +293,9 @@ class _GapFiller:
         uncertain_stop = min(first_unexpired, stop)
         if start < uncertain_stop and len(self._backup_log.slice_extents(start, uncertain_stop)):
             self._refuse_range(start, uncertain_stop, _MAY_HAVE_EXPIRED)
+            self._log.possibly_expired_below = max(
+                self._log.possibly_expired_below, min(uncertain_stop, self.backup_end)
+            )
         if first_unexpired >= stop:
             return NO_EXTENTS
         extents = self._backup_log.slice_extents(max(start, first_unexpired), stop)

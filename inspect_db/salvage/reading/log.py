@@ -134,6 +134,8 @@ class Log:
         # What backups have supplied, and why they could not supply more. ``backfill`` sets these.
         self.filled_ranges: list[FilledRange] = []
         self.fill_refusals: list[str] = []
+        #: A backup has records below this offset, but retention may have removed them from the log.
+        self.possibly_expired_below = 0
         #: The aggregates whose lost events stay lost, because newer ones have their versions.
         self.overtaken_aggregates: set[str] = set()
         self.filled_holes: set[Hole] = set()

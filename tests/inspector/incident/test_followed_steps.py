@@ -371,6 +371,21 @@ def test_a_lost_log_gets_no_offer_for_records_that_had_expired_in_the_newer_back
     assert "Retention may have removed them" in offer["text"]
 
 
+@pytest.mark.parametrize(("unsaved", "lost"), [(0, []), (5, ["destroyed"])])
+def test_records_of_a_lost_log_that_may_have_expired_are_not_called_destroyed(site, unsaved, lost):
+    site.create("clicks", retention_bytes=1500)
+    site.send("clicks", make_names("a", 10), roll=True)
+    site.send("clicks", make_names("b", 12))
+    site.back_up("monday")
+    site.send("clicks", make_names("c", unsaved))
+    for path in site.logs.glob("clicks/*_segment_*"):
+        path.unlink()
+    verdict = site.ask()
+    measures = {it["measure"] for it in verdict["impact"] if it["topic"] == "clicks"}
+    assert measures - {"recoverable"} == {*lost, "possibly_missing"}
+    assert "Retention may have removed them" in text_of(verdict["offers"])
+
+
 @pytest.mark.parametrize("keeps_directory", [False, True])
 def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_directory):
     with run_teller(site.logs) as teller:

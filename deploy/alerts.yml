@@ -268,6 +268,25 @@ groups:
             backup_series_dir names its folder. See
             docs/backup.md#checking-the-log-directory-every-night.
 
+      # The time is 0 without a live copy. That counts if one is expected, or was there recently,
+      # because its link vanishes with the volume of the series. A time in the future counts too.
+      - alert: CursusLiveCopyOverdue
+        expr: >-
+          abs(time() - last_over_time(cursus_backup_live_copy_timestamp_seconds[10m])) > 300
+          and (
+            last_over_time(cursus_backup_live_copy_expected[10m]) == 1
+            or max_over_time(cursus_backup_live_copy_timestamp_seconds[7d]) > 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The live copy is more than ten minutes old, or missing.
+          description: >-
+            Check that `cursus backup --update` runs, and read its output. If it refuses to follow
+            the log directory, keep the copy, because it may have records that the broker has lost.
+            See docs/backup-reference.md#what-stops-the-updates.
+
       - alert: CursusBackupFolderUnreadable
         expr: >-
           last_over_time(cursus_backup_folder_readable[10m]) == 0

@@ -14,6 +14,9 @@ Each message is one packet of JSON. The broker first sends :class:`CutStarted`, 
     CutRequest(take=False)   CutIntact
 
 The broker can send :class:`CutFailed` instead of any message, and then closes the connection.
+
+The update of a live copy connects to a second address. Its :class:`CutStarted` comes with a file
+that contains a :class:`CutListing`, so that the command can skip the files that it has already.
 """
 
 from __future__ import annotations
@@ -58,11 +61,36 @@ class CutEntry(msgspec.Struct, tag="Listed"):
     log_bytes: int | None = None
 
 
-class CutRequest(msgspec.Struct, tag="Ask"):
-    """The command has read the files ``copied``. With ``take``, it wants the next one."""
+class CutRequest(msgspec.Struct, tag="Ask", omit_defaults=True):
+    """The command has the files ``copied``. With ``take``, it wants the next one, or ``path``."""
 
     take: bool
     copied: list[bytes]
+    path: bytes | None = None
+
+
+class BrokerFacts(msgspec.Struct):
+    """What a broker knows beyond its files, by which an update tells its work from damage.
+
+    ``run_id`` is new at each start. ``missing_logs`` are the paths of segments that the broker has
+    not removed, but that the cut lacks. ``journal_time_at_start`` is the latest ``updated_at`` that
+    the journal had at the start. The other fields are settings.
+    """
+
+    run_id: str
+    logs_at_start: set[str]
+    missing_logs: set[str]
+    journal_time_at_start: int
+    transactional_id_expiration_ms: int
+    log_retention_hours: float
+    log_retention_bytes: int
+
+
+class CutListing(msgspec.Struct):
+    """All entries of a cut."""
+
+    entries: list[CutEntry]
+    facts: BrokerFacts
 
 
 class CutIntact(msgspec.Struct, tag="Intact"):
@@ -117,9 +145,9 @@ class OpenFile:
         self.close()
 
 
-def address(lock: os.stat_result) -> str:
+def address(lock: os.stat_result, is_update: bool = False) -> str:
     """Return the address of the broker that holds this lock file."""
-    return f"\0cursus/cut/1/{lock.st_dev}/{lock.st_ino}"
+    return f"\0cursus/{'update' if is_update else 'cut'}/1/{lock.st_dev}/{lock.st_ino}"
 
 
 def new_socket() -> socket.socket:

@@ -89,7 +89,7 @@ def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
     return log.size if log is not None else None
 
 
-def _read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, bytes]]:
+def read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, bytes]]:
     """Like :func:`read_chunks`, but with zeros, which are no checksums, for unreadable ones."""
     for position in range(start, end, _CHUNK_BYTES):
         stop = min(position + _CHUNK_BYTES, end)
@@ -233,7 +233,7 @@ class Copier:
                 # A hole is not written, but the checksum includes its zeros.
                 for zero_bytes in zeros(start - position):
                     hash_and_count(zero_bytes)
-                for piece_start, data in _read_entry(entry, start, end):
+                for piece_start, data in read_entry(entry, start, end):
                     hash_and_count(data)
                     self._before_write()
                     copy.seek(piece_start)

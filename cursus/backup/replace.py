@@ -50,6 +50,7 @@ from cursus.evidence.checksums import find_backup_change, find_first_mismatch
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import pin_backup
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
@@ -95,6 +96,9 @@ def replacement(
     disk = disk or Durable()
     try:
         with ExitStack() as locks:
+            # A rerun may not need the source any more. If it does, reading it reports the error.
+            with suppress(OSError):
+                source = source and locks.enter_context(pin_backup(source))
             paths = _resolve_paths(log_dir, source, archive)
             with progress.stage("checking"):
                 checked = Replacement(

@@ -70,9 +70,8 @@ def open_source(log_dir: str) -> Iterator[Source]:
             # A shared lock needs no write permission, and permits other backups.
             fcntl.flock(lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            source: Source = _RunningBrokerSource(
-                stack.enter_context(_connect(log_dir, lock)), lock
-            )
+            connection = connect_to_broker(log_dir, os.fstat(lock.descriptor))
+            source: Source = RunningBrokerSource(stack.enter_context(connection), lock)
         else:
             source = _StoppedBrokerSource(log_dir, locked=True)
         yield source
@@ -98,18 +97,17 @@ def _open_lock_file(log_dir: str) -> OpenFile | None:
     return lock
 
 
-def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
+def connect_to_broker(log_dir: str, lock: os.stat_result, is_update: bool = False) -> socket.socket:
     """Connect to the broker that holds the lock, and verify its account."""
     if not channel.AVAILABLE:
         raise BackupError(
             f"a process holds {log_dir}, and a backup of a running broker needs Linux. "
             "Stop the broker first"
         )
-    status = os.fstat(lock.descriptor)
     with ExitStack() as stack, suppress(OSError):
         connection = stack.enter_context(channel.new_socket())
         connection.settimeout(channel.TIMEOUT_SECONDS)
-        connection.connect(channel.address(status))
+        connection.connect(channel.address(lock, is_update))
         # Any account can bind the address.
         if not access.may_be_broker(peer := channel.peer_account(connection), log_dir):
             raise BackupError(
@@ -219,33 +217,35 @@ class _StoppedBrokerSource:
             raise CutLostError("a broker has started on the directory")
 
 
-class _RunningBrokerSource:
-    """The files of a cut that a broker holds."""
+class RunningBrokerSource:
+    """The files of a cut that a broker holds. An update has no ``lock``, but gets a listing."""
 
     broker_is_running = True
     mismatch: Finding | None = None
 
-    def __init__(self, connection: socket.socket, lock: OpenFile) -> None:
+    def __init__(self, connection: socket.socket, lock: OpenFile | None) -> None:
         self._connection, self._lock = connection, lock
         self.marked_tails: Mapping[str, int] = {}  # its start has removed them
         self._exchange_lock = Lock()
         self._failure: Exception | None = None
         # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.
-        started = self._receive(CutStarted)
+        message, self._listing_file = self._exchange(request=None)
+        started = _require_type(message, CutStarted)
         self.size, self.min_free_bytes = started.size, started.min_free_bytes
         entries = (self._receive(CutEntry) for _ in range(started.non_file_count))
         self.non_files: Mapping[str, FileStatus] = {
-            _decode_safe_path(item): item.status for item in entries
+            decode_safe_path(item): item.status for item in entries
         }
 
-    def take(self, copied: Sequence[str]) -> SourceFile | None:
+    def take(self, copied: Sequence[str], path: str | None = None) -> SourceFile | None:
         request = CutRequest(take=True, copied=list(map(os.fsencode, copied)))
+        request.path = None if path is None else os.fsencode(path)
         response, file = self._exchange(request)
         if file is None:
             _require_type(response, CutIntact)
             return None
         entry = _require_type(response, CutEntry)
-        return SourceFile(_decode_safe_path(entry), entry.status, file, entry.log_bytes)
+        return SourceFile(decode_safe_path(entry), entry.status, file, entry.log_bytes)
 
     def confirm(self, copied: Sequence[str]) -> None:
         request = CutRequest(take=False, copied=list(map(os.fsencode, copied)))
@@ -276,21 +276,25 @@ class _RunningBrokerSource:
                 except TimeoutError:
                     self._failure = BackupError("the broker does not respond")
                 except ConnectionError:
-                    self._failure = BackupError(self._explain_disconnect())
+                    self._failure = self._explain_disconnect()
                 except OSError as error:
                     self._failure = BackupError(
                         f"the connection to the broker failed: {reason(error)}"
                     )
             raise self._failure
 
-    def _explain_disconnect(self) -> str:
+    def _explain_disconnect(self) -> BackupError:
         """Tell a stopped broker from a running one, by testing whether its lock is free."""
+        if self._lock is None:
+            return BrokerNotReadyError("the broker has stopped, or has given two backups priority")
         try:
             fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
-            return "the broker has closed the connection. It is stopping, or its log has an error"
+            return BackupError(
+                "the broker has closed the connection. It is stopping, or its log has an error"
+            )
         fcntl.flock(self._lock.descriptor, fcntl.LOCK_UN)
-        return "the broker has stopped"
+        return BackupError("the broker has stopped")
 
 
 def _require_type(message: object, kind: type[T]) -> T:
@@ -299,7 +303,7 @@ def _require_type(message: object, kind: type[T]) -> T:
     return message
 
 
-def _decode_safe_path(entry: CutEntry) -> str:
+def decode_safe_path(entry: CutEntry) -> str:
     """Return the path of an entry, and check that it is relative and has no ``..``.
 
     Root must not write outside the backup, whatever the broker's account sends.

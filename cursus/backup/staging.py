@@ -22,11 +22,12 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse
-from typing import Final
+from typing import Final, TypeVar
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
@@ -36,9 +37,10 @@ from cursus.backup.trees import Listing, space_for_copies
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.detect import recognise
 from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import pin_backup
 from cursus.formats.recovery import checksum_list
 from cursus.host.access import Account, permission_advice
-from cursus.host.attributes import Attributes, DirectChanges
+from cursus.host.attributes import Attributes, DirectChanges, remove_default_access_list
 from cursus.host.mounts import archive_warning
 from cursus.replay.unwritten_blocks import describe_marked_tails
 from cursus.storage.disk.cut import CutLostError
@@ -48,6 +50,8 @@ from cursus.storage.errors import reason
 from cursus.storage.metadata.orphan_archive import rename_exclusively
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
+
+T = TypeVar("T")
 
 _PREFIX: Final = ".cursus-backup-"
 #: A cut becomes invalid if the broker removes very many files at once, such as a large topic.
@@ -73,22 +77,31 @@ class Backup:
 
 def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: None) -> Backup:
     """Copy ``log_dir`` to the new directory ``target``. Raises :class:`BackupError`."""
-    try:
-        log_dir, target = _check_paths(log_dir, target)
+
+    def try_backup(log_dir: str, target: str) -> Backup:
         parent = os.path.dirname(target)
-        _remove_abandoned(parent, log_dir, os.geteuid())
-        for _ in range(_MAX_ATTEMPTS):
-            try:
-                with _staging_directory(parent) as staging_dir:
-                    # Some network shares show another owner for the files of this account.
-                    apparent_uid = os.lstat(staging_dir).st_uid
-                    if apparent_uid != os.geteuid():
-                        _remove_abandoned(parent, log_dir, apparent_uid)
-                    return _try_backup(log_dir, staging_dir, target, progress)
-            except CutLostError as error:
-                last_error = error
+        with _staging_directory(parent) as staging_dir:
+            # Some network shares show another owner for the files of this account.
+            if (apparent_uid := os.lstat(staging_dir).st_uid) != os.geteuid():
+                _remove_abandoned(parent, log_dir, apparent_uid)
+            return _try_backup(log_dir, staging_dir, target, progress)
+
+    try:
+        with pin_backup(log_dir) as pinned_dir:
+            log_dir, target = _check_paths(pinned_dir, target)
+            _remove_abandoned(os.path.dirname(target), log_dir, os.geteuid())
+            return retry_lost_cuts(partial(try_backup, log_dir, target))
     except OSError as error:
         raise BackupError(describe_os_error(error, target)) from error
+
+
+def retry_lost_cuts(copy_cut: Callable[[], T]) -> T:
+    """Call ``copy_cut`` until its cut stays valid. Raises :class:`BackupError` if none does."""
+    for _ in range(_MAX_ATTEMPTS):
+        try:
+            return copy_cut()
+        except CutLostError as error:
+            last_error = error
     raise BackupError(
         f"the directory changed too much during {_MAX_ATTEMPTS} attempts: {last_error}"
     )
@@ -159,8 +172,7 @@ def _staging_directory(parent: str) -> Iterator[str]:
     except OSError as error:
         raise BackupError(f"cannot write in {parent}: {reason(error)}") from error
     try:
-        with suppress(AttributeError, OSError):  # the copy must not inherit an access list
-            os.removexattr(staging_dir, "system.posix_acl_default")
+        remove_default_access_list(staging_dir)
         with FileLock(os.path.join(staging_dir, "lock")):
             yield staging_dir
     finally:

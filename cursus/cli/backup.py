@@ -1,4 +1,4 @@
-"""``cursus backup``: copy a log directory from one point in time, once or as part of a series."""
+"""``cursus backup``: copy a log directory once, as part of a series, or into a live copy."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
@@ -21,6 +21,7 @@ from cursus.console.terminal import format_quantity
 
 _EXIT_FAILED: Final = 1
 _EXIT_FILES_LEFT_OUT: Final = 3
+_MAX_INTERVAL_SECONDS: Final = 86400
 _ARCHIVE_SUFFIXES: Final = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zst", ".zip", ".7z")
 
 
@@ -51,6 +52,15 @@ _ARCHIVE_SUFFIXES: Final = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zst", ".zip"
     is_flag=True,
     help="Set the old backups aside, and accept the gaps in offsets that exist now.",
 )
+@click.option(
+    "--update", metavar="COPY", help="Add what is new to the live copy in this directory."
+)
+@click.option(
+    "--every",
+    type=float,
+    metavar="SECONDS",
+    help="Keep running, and repeat --update at this interval.",
+)
 def backup(
     log_dir: str,
     output: str | None,
@@ -58,6 +68,8 @@ def backup(
     keep: int | None = None,
     config: str | None = None,
     new_series: bool = False,
+    update: str | None = None,
+    every: float | None = None,
 ) -> None:
     """Back up a log directory, whether its broker is running or not.
 
@@ -70,26 +82,54 @@ def backup(
     after a newer good one exists. The checks take the broker's retention from --config, from
     variables such as LOG_RETENTION_HOURS, and from the defaults.
 
+    Use --update with --every 60 to keep a live copy of a running broker on another disk.
+    COPY/current/backup is then always a whole backup, and about a minute old. It does not follow
+    damage. But it follows deletions and retention, so it does not replace the series.
+
     \b
     Examples:
       cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
       cursus-storage backup validate --log-dir /var/backups/cursus/monday
       cursus backup --log-dir /var/lib/cursus --series /backups --keep 14
+      cursus backup --log-dir /var/lib/cursus --update /mnt/second/live --every 60
 
     To restore the backup, use `cursus replace`.
 
     The exit code is 1 if no backup was made, and 3 if a link or a special file was left out. With
     --series, it is 0 for a good backup, and 1 for any failure, also if the last good backup has
-    been damaged since.
+    been damaged since. With --every, the command reports a failed update, and tries again.
     """
-    if series is not None and output is None:
+    if update is not None:
+        if new_series or any(it is not None for it in (output, series, keep, config)):
+            raise click.UsageError("--update takes only --log-dir and --every.")
+        _update_live_copy(log_dir, update, every)
+    elif every is not None:
+        raise click.UsageError("--every needs --update.")
+    elif series is not None and output is None:
         _add_to_series(log_dir, series, keep, config, new_series=new_series)
     elif series is not None or output is None:
-        raise click.UsageError("Pass either -o/--output for a single backup, or --series.")
+        raise click.UsageError("Pass either -o/--output for a single backup, --series or --update.")
     elif keep is not None or config is not None or new_series:
         raise click.UsageError("--keep, --config and --new-series need --series.")
     else:
         _make_single_backup(log_dir, output)
+
+
+def _update_live_copy(log_dir: str, path: str, every: float | None) -> None:
+    from cursus.cli.live_copy import run_updates
+
+    _require_values({"--log-dir": log_dir, "--update": path})
+    if every is not None and not 0 < every <= _MAX_INTERVAL_SECONDS:
+        raise click.UsageError(f"--every must be above 0, and at most {_MAX_INTERVAL_SECONDS}.")
+    if not run_updates(_make_absolute(log_dir), _make_absolute(path), every, _print_line):
+        sys.exit(_EXIT_FAILED)
+
+
+def _require_values(values: Mapping[str, str | None]) -> None:
+    """An unset variable in a script must not select the current directory, or default settings."""
+    for option, value in values.items():
+        if value is not None and not value.strip():
+            raise click.UsageError(f"The value of {option} is empty.")
 
 
 def _add_to_series(
@@ -99,10 +139,7 @@ def _add_to_series(
     from cursus.backup.series.run import run_series
     from cursus.backup.series.status import RunResult
 
-    # An unset variable in a script must not select the current directory, or default settings.
-    for option, value in (("--log-dir", log_dir), ("--series", folder), ("--config", config)):
-        if value is not None and not value.strip():
-            raise click.UsageError(f"The value of {option} is empty.")
+    _require_values({"--log-dir": log_dir, "--series": folder, "--config": config})
     config = config or os.environ.get("CONFIG_PATH")
     request = Request(
         _make_absolute(log_dir),

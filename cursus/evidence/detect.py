@@ -19,6 +19,7 @@ from cursus import layout
 from cursus.console.name_lists import join_first
 from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_preserving_atime
+from cursus.evidence.live_copy import name_current_backup
 from cursus.layout import FileKind
 
 #: The search for a log directory ends after this number of directories, nearest first.
@@ -100,6 +101,10 @@ def recognise(path: str) -> Folder:
     if not path.strip() or _list_directory(path) is None:
         return Folder(path, "unreadable")
     folder = recognise_tree(layout.to_absolute_path(path), _list_directory)
+    if folder.kind == "above":  # the sides of a live copy are one log directory
+        return replace(
+            folder, log_dirs=(*dict.fromkeys(map(name_current_backup, folder.log_dirs)),)
+        )
     if folder.kind in {"topic", "other", "empty"}:
         parent = folder.path
         for _ in range(2):  # a broker creates directories at two levels

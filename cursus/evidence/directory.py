@@ -5,7 +5,8 @@ tree once when it is opened (the *walk*, see ``fs.listing``). If a broker may be
 keeps the files open (*held*), so that retention cannot remove their data.
 
 Directories are opened component by component with ``openat`` and ``O_NOFOLLOW``. This package never
-follows a link, and never creates, locks, renames or changes a file.
+follows a link, and never creates, locks, renames or changes a file. In a live copy, it pins the
+side that it reads (``live_copy``).
 
 Typical use::
 
@@ -25,7 +26,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from operator import attrgetter
@@ -51,6 +52,7 @@ from cursus.evidence.fs.listing import Listing, take_listing
 from cursus.evidence.fs.location import Location
 from cursus.evidence.fs.lock_probe import is_in_use, is_path_in_use
 from cursus.evidence.fs.read_buffer import OnBytes, OnHole
+from cursus.evidence.live_copy import pin_backup
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
 from cursus.findings import Finding
@@ -113,6 +115,7 @@ class LogDirectory:
         self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
         self.log_dir = self.location.name
         self._fd = fd
+        self._pin = ExitStack()
         self._caller_holds_lock = holds_lock
         self._listing = Listing(children={"": []})
         self._cached_directory: _OpenDirectory | None = None
@@ -170,18 +173,22 @@ class LogDirectory:
                 f"{path} is {'a symbolic link' if is_link else 'not a directory'}",
                 os.path.realpath(path) if is_link else "",
             )
+        location = Location(path, path) if isinstance(log_dir, str) else log_dir
         try:
-            fd = open_preserving_atime(path, DIRECTORY_FLAGS)
-            try:
-                return cls(
-                    path if isinstance(log_dir, str) else log_dir,
-                    fd,
-                    walk=walk,
-                    holds_lock=holds_lock,
-                )
-            except BaseException:
-                os.close(fd)
-                raise
+            with ExitStack() as pin:
+                # Without a walk, the directory can stay open for as long as a server runs. Its
+                # user then has a pin already, or checks what it reads.
+                if walk and (side_path := pin.enter_context(pin_backup(path))) != path:
+                    location = replace(location, path=side_path, is_live_copy=not location.is_copy)
+                    path = side_path
+                fd = open_preserving_atime(path, DIRECTORY_FLAGS)
+                try:
+                    directory = cls(location, fd, walk=walk, holds_lock=holds_lock)
+                except BaseException:
+                    os.close(fd)
+                    raise
+                directory._pin = pin.pop_all()
+                return directory
         except OSError as error:
             text = f"{path}: {error.strerror or error}"
             raise LogDirectoryError("log_dir_unreadable", text) from None
@@ -190,6 +197,7 @@ class LogDirectory:
         """Close every descriptor. You can call this twice."""
         self.close_cached_directory()
         self._listing.release()
+        self._pin.close()
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1

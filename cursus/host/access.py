@@ -53,6 +53,12 @@ class Account:
             return pwd.getpwuid(self.uid).pw_name
         return str(self.uid)
 
+    def become(self) -> None:
+        """Let this process of root run as the account from now on."""
+        os.setgroups(self._groups())
+        os.setgid(self.gid)
+        os.setuid(self.uid)
+
     def has_access(self, path: str, needed: int) -> bool:
         """Check whether the account has the access ``needed`` (flags of ``os.access``) to a path.
 

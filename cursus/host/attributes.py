@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, Generic, Protocol, TypeVar
 
 from cursus.host.access import Account, has_access_list
@@ -144,6 +144,12 @@ def restrict_mode(mode: int, original: int | str, group: int) -> int:
     group_bits, other_bits = (mode >> 3) & 0o7, mode & 0o7
     common_bits = group_bits & other_bits
     return private | (common_bits << 3) | common_bits
+
+
+def remove_default_access_list(folder: str) -> None:
+    """Keep the copies in a new directory from inheriting the POSIX ACL of its parent."""
+    with suppress(AttributeError, OSError):  # only Linux has this function
+        os.removexattr(folder, "system.posix_acl_default")
 
 
 def _is_private(folder: str) -> bool:

@@ -13,6 +13,9 @@ and reads the files itself::
 
 The broker keeps writing meanwhile. If it cannot preserve a file's old contents until the command
 has copied them, the cut is *lost*. It then sends ``CutFailed``, and the backup must be retried.
+
+The updates of a live copy have a socket of their own. They come every minute, so they are not
+logged, and they give way to backups.
 """
 
 from __future__ import annotations
@@ -22,19 +25,33 @@ import logging
 import os
 import socket
 import tempfile
+from collections.abc import Coroutine, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
+from functools import partial
 from threading import Thread
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final, TypeVar
+
+import msgspec
 
 from cursus import layout
 from cursus.backup import channel
-from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
+from cursus.backup.channel import (
+    BrokerFacts,
+    CutEntry,
+    CutFailed,
+    CutIntact,
+    CutListing,
+    CutRequest,
+    CutStarted,
+    OpenFile,
+)
 from cursus.backup.copy_files import log_bytes
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
+from cursus.server.backup_facts import FactRecorder
 from cursus.storage.disk.cut import Cut, CutLostError
-from cursus.storage.disk.durable import FILE_MODE
+from cursus.storage.disk.durable import FILE_MODE, FileStatus
 from cursus.storage.errors import StoreError, reason
 from cursus.system import O_TMPFILE
 
@@ -44,6 +61,11 @@ log = logging.getLogger("cursus.server.cuts")
 _MAX_BACKUPS: Final = 2
 #: Seconds to wait for running changes of topics and for running writes.
 _CUT_SECONDS: Final = 60.0
+_NO_BACKUPS: Final = "`cursus backup` will work only after this broker stops: %s"
+_NO_UPDATES: Final = "`cursus backup --update` will not work with this broker: %s"
+
+T = TypeVar("T")
+Listing = Mapping[str, FileStatus]
 
 
 class BackupEndpoint:
@@ -55,53 +77,73 @@ class BackupEndpoint:
     def __init__(self, storage: Storage, loop: asyncio.AbstractEventLoop) -> None:
         self._storage = storage
         self._loop = loop
-        self._connections: set[socket.socket] = set()
-        self._listener: socket.socket | None = None
+        #: Whether each connection belongs to an update.
+        self._connections: dict[socket.socket, bool] = {}
+        self._facts = FactRecorder(storage)
+        self._is_closing = False
+        #: Each listener, with the task that accepts its connections.
+        self._listeners: dict[socket.socket, asyncio.Task[None]] = {}
         try:
-            self._listener = _listen(storage.log_dir)
+            for is_update in (False, True):
+                listener = _listen(storage.log_dir, is_update)
+                self._listeners[listener] = loop.create_task(self._accept(listener, is_update))
         except OSError as error:
-            log.warning("`cursus backup` will work only after this broker stops: %s", reason(error))
-        self._accept_task = loop.create_task(self._accept())
+            log.warning(_NO_UPDATES if self._listeners else _NO_BACKUPS, reason(error))
 
     async def close(self) -> None:
         """Close the channel. Running backups fail."""
-        self._accept_task.cancel()
-        await asyncio.wait([self._accept_task])
-        if self._listener is not None:
-            self._listener.close()
+        self._is_closing = True
+        for listener, task in self._listeners.items():
+            task.cancel()
+            await asyncio.wait([task])
+            listener.close()
         for connection in list(self._connections):
-            with suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)
+            self._disconnect(connection)
 
-    async def _accept(self) -> None:
-        while self._listener is not None:
+    def _disconnect(self, connection: socket.socket) -> None:
+        """End a backup. Its thread then releases the cut."""
+        self._connections.pop(connection, None)
+        with suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+    async def _accept(self, listener: socket.socket, is_update: bool) -> None:
+        while True:
             try:
-                connection, _ = await self._loop.sock_accept(self._listener)
-                self._admit(connection)
+                connection, _ = await self._loop.sock_accept(listener)
+                self._admit(connection, is_update)
             except OSError:  # for example, no descriptor is free
                 await asyncio.sleep(1)
             await asyncio.sleep(0)  # `sock_accept` does not yield if a connection is waiting
 
-    def _admit(self, connection: socket.socket) -> None:
+    def _admit(self, connection: socket.socket, is_update: bool) -> None:
         """Start a thread for a new connection, or tell the command why it is refused."""
         if channel.peer_account(connection) not in {0, os.geteuid()}:
             problem = "only its own account or root may make a backup"
-        elif len(self._connections) >= _MAX_BACKUPS:
+        elif not self._find_slot(is_update):
             problem = f"{_MAX_BACKUPS} backups are running already; try again when one has ended"
         else:
-            self._connections.add(connection)
+            self._connections[connection] = is_update
             try:
-                Thread(target=self._serve, args=(connection,), name="backup", daemon=True).start()
+                serve = partial(self._serve, connection, is_update)
+                Thread(target=serve, name="backup", daemon=True).start()
                 return
             except RuntimeError:
-                self._connections.discard(connection)
+                del self._connections[connection]
                 problem = "it cannot start another thread"
         with connection:
             _refuse(connection, problem)
 
-    def _serve(self, connection: socket.socket) -> None:
+    def _find_slot(self, is_update: bool) -> bool:
+        """Can another cut begin? A backup displaces an update, which its command repeats."""
+        for connection, can_give_way in self._connections.copy().items():
+            if can_give_way and not is_update and len(self._connections) >= _MAX_BACKUPS:
+                self._disconnect(connection)
+        return len(self._connections) < _MAX_BACKUPS
+
+    def _serve(self, connection: socket.socket, is_update: bool) -> None:
         """Serve one backup. This runs in the backup's own thread."""
         storage = self._storage
+        warn = log.debug if is_update else log.warning
         # A cut keeps files open that the broker deletes during the backup, which takes descriptors.
         # Each open log is allotted four, but needs the fourth only during a disk job. The backups
         # share these spare ones.
@@ -109,21 +151,28 @@ class BackupEndpoint:
         cut = Cut(storage.machine.files, storage.log_dir, descriptors, opener=OpenFile.at)
         try:
             connection.settimeout(channel.TIMEOUT_SECONDS)
-            asyncio.run_coroutine_threadsafe(storage.cut(cut), self._loop).result(_CUT_SECONDS)
-            log.info("a backup has started")
-            _send_files(cut, connection, storage)
+            if is_update:
+                logs = self._run_on_loop(self._facts.begin_cut(cut))
+                listing = cut.list_entries()
+                _send_listing(listing, self._facts.describe(logs, listing), connection, storage)
+            else:
+                self._run_on_loop(storage.cut(cut))
+                log.info("a backup has started")
+                listing = cut.list_entries()
+                _send_non_files(listing, connection, storage)
+            _send_files(cut, listing, connection, storage)
         except ConnectionError:
             pass  # the command has finished or was killed
         except CutLostError as error:
-            log.warning("a backup must be retried: %s", safe_text(str(error)))
+            warn("a backup must be retried: %s", safe_text(str(error)))
             _refuse(connection, str(error), retryable=True)
         except TimeoutError:
-            log.warning("a backup was aborted, because the disk or the command did not respond")
+            warn("a backup was aborted, because the disk or the command did not respond")
             _refuse(connection, "it has waited too long for its disk or for this command")
         except OSError as error:
             _refuse(connection, f"{error.filename or 'the channel'}: {reason(error)}")
         except Exception as error:
-            if isinstance(error, CancelledError) or self._accept_task.cancelling():
+            if isinstance(error, CancelledError) or self._is_closing:
                 _refuse(connection, "it is shutting down")
             elif isinstance(error, StoreError):
                 _refuse(connection, str(error))
@@ -132,14 +181,18 @@ class BackupEndpoint:
                 _refuse(connection, f"it had an unexpected error, which is in its log: {error!r}")
         finally:
             cut.close()
-            self._connections.discard(connection)
+            self._connections.pop(connection, None)
             connection.close()
 
+    def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(_CUT_SECONDS)
 
-def _listen(log_dir: str) -> socket.socket:
+
+def _listen(log_dir: str, is_update: bool) -> socket.socket:
     listener = channel.new_socket()
     try:
-        listener.bind(channel.address(os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))))
+        lock = os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
+        listener.bind(channel.address(lock, is_update))
         listener.listen()
         listener.setblocking(False)
     except OSError:
@@ -155,14 +208,30 @@ def _refuse(connection: socket.socket, problem: str, *, retryable: bool = False)
         channel.send(connection, CutFailed(os.fsencode(problem), retryable))
 
 
-def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
-    """Send the listing of the cut, then pass files on request until the command disconnects."""
-    listing = cut.list_entries()
-    non_files = {path: status for path, status in listing.items() if status.type != "file"}
+def _announce_cut(listing: Listing, non_file_count: int, storage: Storage) -> CutStarted:
     size = sum(status.size for status in listing.values() if status.type == "file")
-    channel.send(connection, CutStarted(size, len(non_files), storage.space.reserve()))
+    return CutStarted(size, non_file_count, storage.space.reserve())
+
+
+def _send_non_files(listing: Listing, connection: socket.socket, storage: Storage) -> None:
+    """Send what a backup gets before the files."""
+    non_files = {path: status for path, status in listing.items() if status.type != "file"}
+    channel.send(connection, _announce_cut(listing, len(non_files), storage))
     for path, status in non_files.items():
         channel.send(connection, CutEntry(os.fsencode(path), status))
+
+
+def _send_listing(
+    listing: Listing, facts: BrokerFacts, connection: socket.socket, storage: Storage
+) -> None:
+    """Send what an update gets before the files. It is too large for a packet."""
+    entries = [CutEntry(os.fsencode(path), status) for path, status in listing.items()]
+    with _as_file(msgspec.json.encode(CutListing(entries, facts)), storage.log_dir) as file:
+        channel.send(connection, _announce_cut(listing, 0, storage), file)
+
+
+def _send_files(cut: Cut, listing: Listing, connection: socket.socket, storage: Storage) -> None:
+    """Pass files on request until the command disconnects."""
     while True:
         request, unexpected_file = channel.receive(connection)
         if unexpected_file is not None:
@@ -172,7 +241,8 @@ def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
         # The request names the files that the command has finished reading. This call raises
         # ``CutLostError`` unless they have stayed intact until now.
         cut.confirm_copied([os.fsdecode(path) for path in request.copied])
-        entry = cut.take() if request.take else None
+        wanted = None if request.path is None else os.fsdecode(request.path)
+        entry = cut.take(wanted) if request.take else None
         if entry is None:
             channel.send(connection, CutIntact())
             continue

@@ -433,7 +433,8 @@ class Config:
     backup_series_dir: str = _setting(
         "",
         "Folder of `cursus backup --series`. The broker only reads it, for the metrics and alerts "
-        "about backups. If empty, there are none.",
+        "about backups, and about a live copy that is linked there as `live`. If empty, there are "
+        "none.",
         variable="BACKUP_SERIES_DIR",
     )
     log_record_checksums: bool = _setting(

@@ -1,16 +1,11 @@
 """The record of a series' last run, from which a broker exports its metrics about backups.
 
 A run locks the folder, and writes the record when it begins and when it ends. So a record that says
-``running`` in an unlocked folder is that of a killed run. The lock is on the directory itself,
-because a lock file would need free space and the right owner.
+``running`` in an unlocked folder is that of a killed run.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -18,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cursus.backup.series.names import list_members
+from cursus.evidence.fs.directory_lock import lock_folder as lock_folder
 from cursus.formats.recovery.series_names import Grade
 from cursus.storage.disk.durable import Durable
 
@@ -92,20 +88,9 @@ def read_record(folder: Path) -> RunRecord:
         return RunRecord(result=RunResult.FAILED)
 
 
-@contextmanager
-def lock_folder(folder: Path, mode: int = fcntl.LOCK_EX) -> Iterator[None]:
-    """Hold the lock of a series. Raises ``BlockingIOError`` if somebody else has it."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-        yield
-    finally:
-        os.close(descriptor)
-
-
 def _is_locked(folder: Path) -> bool:
     try:
-        with lock_folder(folder, fcntl.LOCK_SH):
+        with lock_folder(folder, shared=True):
             return False
     except BlockingIOError:
         return True

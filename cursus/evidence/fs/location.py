@@ -25,15 +25,16 @@ class Location:
 
     The two differ for a log directory that was unpacked from an archive. If ``topic`` is set,
     ``path`` is the directory of this topic. It is read as a log directory that contains nothing
-    else.
+    else. They also differ for a live copy, where ``path`` is the pinned side and ``name`` the link.
     """
 
     path: str
     name: str
     topic: str | None = None
     archived: Archived | None = None
+    is_live_copy: bool = False
 
     @property
     def is_copy(self) -> bool:
         """Are the files a temporary copy, whose inodes say nothing about their source?"""
-        return self.path != self.name
+        return self.path != self.name and not self.is_live_copy

@@ -2,18 +2,21 @@
 
 The folder is often on a network share, where any call can block for ever. So only one thread
 touches it, and nothing waits for that thread: a scrape takes its last result, and a shutdown
-leaves it behind.
+leaves it behind. The live copy can be on yet another disk, so it has a thread of its own.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from cursus.backup.series.status import SeriesStatus, read_status
+from cursus.evidence import live_copy
 from cursus.server.background import start_background_thread
 
 log = logging.getLogger("cursus.server.backups")
@@ -31,10 +34,12 @@ class BackupWatcher:
     def __init__(self, folder: Path) -> None:
         #: The result of the last read that has succeeded. It stays while the folder is unreadable.
         self.status: SeriesStatus | None = None
+        #: Whether the folder has an entry for a live copy, and when its last update began, or 0.
+        self.live_copy = False, 0.0
         self._folder = folder
         self._readable_until = 0.0
         self._last_problem = ""
-        self._has_thread = False
+        self._unstarted = [self._watch_live_copy, self._watch_folder]
         self._stopped = threading.Event()
 
     @property
@@ -43,22 +48,30 @@ class BackupWatcher:
         return time.monotonic() < self._readable_until
 
     def ensure_started(self) -> None:
-        """Start the thread, unless it runs. At the limit of processes, a later call tries again."""
-        if not self._has_thread:
-            try:
-                start_background_thread(self._watch_folder, "backups")
-            except RuntimeError:
-                self._log_problem(logging.WARNING, "cannot be read: no thread can start")
-            else:
-                self._has_thread = True
+        """Start the threads, unless they run. At the limit of processes, a later call retries."""
+        try:
+            while self._unstarted:
+                start_background_thread(self._unstarted[-1], "backups")
+                self._unstarted.pop()
+        except RuntimeError:
+            self._log_problem(logging.WARNING, "cannot be read: no thread can start")
 
     def stop(self) -> None:
-        """Tell the thread to end, without waiting for it."""
+        """Tell the threads to end, without waiting for them."""
         self._stopped.set()
 
     def _watch_folder(self) -> None:
         while not self._stopped.is_set():
             self._readable_until = time.monotonic() + HUNG_SECONDS if self._read_folder() else 0.0
+            self._stopped.wait(READ_INTERVAL_SECONDS)
+
+    def _watch_live_copy(self) -> None:
+        path = self._folder / live_copy.NAME_IN_SERIES
+        while not self._stopped.is_set():
+            # A link counts even if its disk is missing. After an error, the time only grows old.
+            self.live_copy = (is_expected := os.path.lexists(path)), self.live_copy[1]
+            with suppress(OSError, ValueError):
+                self.live_copy = is_expected, live_copy.read_update_time(path)
             self._stopped.wait(READ_INTERVAL_SECONDS)
 
     def _read_folder(self) -> bool:

@@ -129,6 +129,10 @@ METRICS: Final[Mapping[str, str]] = {
     "is none or the folder does not exist.",
     "cursus_backup_removed_topics": "Topics that were deleted or truncated between the last good "
     "backup and the one before it, even if they were created again.",
+    "cursus_backup_live_copy_expected": "1 if backup_series_dir has a directory or a link with the "
+    "name live, and otherwise 0.",
+    "cursus_backup_live_copy_timestamp_seconds": "Unix time at which the last finished update of "
+    "that live copy began, or 0 if there is none.",
     "cursus_tls_certificate_expiry_timestamp_seconds": "Unix time at which the certificate in use "
     "expires, or another one of its chain if that is earlier. There is no series without TLS.",
     "cursus_tls_certificate_lifetime_seconds": "Total period of validity of the certificate that "
@@ -308,6 +312,9 @@ def _backup_metrics(watcher: BackupWatcher | None) -> Iterator[Metric]:
         last_good.add_metric([], status.last_good_time or 0)
         removed_topics.add_metric([], status.removed_topics)
     yield from (last_run, last_good, removed_topics)
+    is_expected, update_time = watcher.live_copy if watcher else (None, None)
+    yield _single_gauge("cursus_backup_live_copy_expected", is_expected)
+    yield _single_gauge("cursus_backup_live_copy_timestamp_seconds", update_time)
 
 
 def _transaction_metrics(storage: Storage) -> Iterator[Metric]:

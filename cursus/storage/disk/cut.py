@@ -29,6 +29,7 @@ have, it is *lost*: it releases everything, the job continues, and the backup ne
 from __future__ import annotations
 
 import os
+from collections import OrderedDict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
@@ -110,7 +111,7 @@ class Cut:
         #: The old content of files that jobs have replaced, removed or truncated.
         self._preserved: dict[str, ReadableFile | bytes] = {}
         #: The files that :meth:`take` has not returned yet, as an ordered set.
-        self._remaining: dict[str, None] = {}
+        self._remaining: OrderedDict[str, None] = OrderedDict()
         #: The files that :meth:`take` has returned. The backup may still be reading them, so a
         #: truncation would damage its copy.
         self._taken: set[str] = set()
@@ -228,9 +229,9 @@ class Cut:
             for path in sorted(statuses)
             if path in parents or not _is_ignored(path)
         }
-        self._remaining = {
-            path: None for path in reversed(statuses) if statuses[path].type == "file"
-        }
+        self._remaining = OrderedDict.fromkeys(
+            path for path in statuses if statuses[path].type == "file"
+        )
         return statuses
 
     def _walk(self, directory: str) -> list[str]:
@@ -255,27 +256,25 @@ class Cut:
                 subdirectories.append(path)
         return subdirectories
 
-    def take(self) -> CutFile | None:
+    def take(self, path: str | None = None) -> CutFile | None:
         """Hand out the next file, or ``None`` after the last one. The caller closes the file.
 
-        Preserved files come first, because they use the broker's resources. Raises ``OSError`` and
-        :class:`CutLostError`.
+        Preserved files come first, because they use the broker's resources, unless the caller names
+        a ``path``. Raises ``OSError`` and :class:`CutLostError`.
         """
         with self._lock:
             self._require_not_lost()
-            if not self._remaining:
+            if path is None and self._remaining:
+                path = (
+                    next(reversed(self._preserved))
+                    if self._preserved
+                    else next(iter(self._remaining))
+                )
+            if path is None or path not in self._remaining:
                 return None
-            content: ReadableFile | bytes
-            if self._preserved:
-                path, content = self._preserved.popitem()
-                self._out_of_danger.add(path)  # memory and removed files cannot change
-                del self._remaining[path]
-                if isinstance(content, bytes):
-                    self._free_memory += len(content)
-                else:
-                    self._free_descriptors += 1
-            else:
-                path, _ = self._remaining.popitem()
+            del self._remaining[path]
+            content = self._release_preserved(path)
+            if content is None:
                 try:
                     content = self._open_file(self._root + path)
                 except OSError as error:
@@ -289,14 +288,30 @@ class Cut:
                 status = replace(status, size=0, mode=FILE_MODE)
             return CutFile(path, status, content)
 
+    def _release_preserved(self, path: str) -> ReadableFile | bytes | None:
+        """Return the preserved content of a file, if any, which then belongs to the caller."""
+        content = self._preserved.pop(path, None)
+        if content is not None:
+            self._out_of_danger.add(path)  # memory and removed files cannot change
+            if isinstance(content, bytes):
+                self._free_memory += len(content)
+            else:
+                self._free_descriptors += 1
+        return content
+
     def confirm_copied(self, paths: Collection[str]) -> None:
-        """Stop protecting files that the backup has finished reading.
+        """Stop protecting files that the backup has finished reading, or has without taking them.
 
         Raises :class:`CutLostError` if the cut has ended, because the copies may then be wrong.
         """
         with self._lock:
             self._require_not_lost()
             self._out_of_danger.update(self._taken.intersection(paths))
+            for path in self._remaining.keys() & paths:
+                del self._remaining[path]
+                self._out_of_danger.add(path)
+                if not isinstance(content := self._release_preserved(path), bytes | None):
+                    content.close()
 
     def _require_not_lost(self) -> None:
         if self.end_reason is not None:

@@ -30,6 +30,7 @@ from cursus.evidence.checksums import is_unused_backup, read_listed_digests
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.hashing import hash_files
 from cursus.evidence.fs.location import Location
+from cursus.evidence.live_copy import pin_backup
 from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.scan import scan_segment
@@ -159,7 +160,8 @@ class BackupReader(ExitStack):
             if stamp in self._by_stamp:
                 return stamp, self._by_stamp[stamp]
         with ExitStack() as stack:
-            opened = sources.open_source(path if archive else os.path.realpath(path))
+            real_path = path if archive else os.path.realpath(stack.enter_context(pin_backup(path)))
+            opened = sources.open_source(real_path)
             location = stack.enter_context(opened).require_whole_directory()
             root = stack.enter_context(LogDirectory.at(location, walk=False))
             # Only this topic is listed, so the size of the others does not matter.

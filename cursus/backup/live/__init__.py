@@ -1,0 +1,7 @@
+"""Keep a *live copy*: a backup that follows a running broker. For ``cursus backup --update``.
+
+Start with ``update``, which has the order of the steps. It gets a cut from ``source``, asks
+``rules`` whether the copy may follow it, and writes through ``spare``. ``directory`` checks and
+locks the copy's directory, and ``state`` says what the copy remembers.
+``cursus.evidence.live_copy`` has the names of the files, and the lock of the readers.
+"""

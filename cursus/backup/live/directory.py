@@ -1,0 +1,140 @@
+"""Check and lock the directory of a live copy, choose the side to update, and switch the link.
+
+All methods can raise ``OSError`` and :class:`BackupError`.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from cursus import layout
+from cursus.backup import trees
+from cursus.backup.copy_files import BackupError
+from cursus.backup.live.rules import RefusedError
+from cursus.backup.live.spare import is_side
+from cursus.backup.live.state import read_document, write_document
+from cursus.console.shell import quote
+from cursus.evidence.fs.directory_lock import lock_folder
+from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES
+from cursus.host.access import Account, can_write_in
+from cursus.host.mounts import is_mount_point
+from cursus.storage.disk.durable import Durable
+
+_NEW_LINK: Final = layout.temporary_file_name(CURRENT)
+_REFUSAL: Final = "refusal.json"
+#: An update waits this long for another one, or for a reader.
+LOCK_SECONDS = 20.0
+
+
+class CopyInUseError(BackupError):
+    """The copy can be updated when another command has ended."""
+
+
+class CopyDirectory:
+    """The directory at ``path``, which has or will have the live copy of ``log_dir``."""
+
+    def __init__(self, path: Path, log_dir: str, disk: Durable) -> None:
+        self.path, self._log_dir, self._disk = path, log_dir, disk
+        self._has_had_copy = False
+
+    @contextmanager
+    def lock(self) -> Iterator[tuple[Path | None, Path]]:
+        """Lock and check the directory. Yield the current side, if there is one, and the spare."""
+        if not self.path.is_dir():
+            raise BackupError(f"{self.path} is not a directory. Mount its disk, or create it")
+        with wait_for_lock(self.path):
+            current = self._check()
+            # A killed update may have left its switch of the link in memory.
+            trees.sync_folders(self._disk, str(self.path))
+            yield current, next(self.path / it for it in SIDES if self.path / it != current)
+
+    def _check(self) -> Path | None:
+        path, link = self.path, self.path / CURRENT
+        if not link.is_symlink():
+            self._check_new()
+            return None
+        if (name := os.readlink(link)) not in SIDES:
+            raise BackupError(f"{path} is neither empty nor a live copy")
+        for backup in (path / side / BACKUP for side in SIDES):
+            if os.path.lexists(backup / layout.LOG_DIR_LOCK):
+                raise BackupError(
+                    f"a broker has run on {backup}, and an update would delete what it has "
+                    "written. Begin a new copy in an empty directory"
+                )
+        self._has_had_copy = True
+        return path / name
+
+    def _check_new(self) -> None:
+        """Refuse a directory in which a first update would do harm, or protect nothing."""
+        path = self.path
+        if self._has_had_copy:
+            raise BackupError(
+                f"the copy in {path} is gone. Mount its disk, or else restart this command to "
+                "begin a new copy"
+            )
+        if is_inside(path, self._log_dir):
+            raise BackupError(f"{path} is inside the log directory; choose a path outside it")
+        if is_mount_point(str(path)):
+            raise BackupError(
+                f"{path} is a mount point, so without the mount, a new copy would begin on the "
+                "disk below it. Create a directory in it, and pass that"
+            )
+        # A killed first update leaves its side.
+        if set(os.listdir(path)) - {_NEW_LINK, *SIDES[: is_side(path / SIDES[0])]}:
+            raise BackupError(f"{path} is neither empty nor a live copy")
+
+    def require_access(self) -> None:
+        """Refuse a directory that the broker's account, as which this process runs, cannot use."""
+        # Root must not write below another account's directory, where a link can lead anywhere.
+        is_unsafe = os.geteuid() == 0 and self.path.stat().st_uid != 0
+        if is_unsafe or not can_write_in(str(self.path)):
+            name = Account.current().name
+            raise BackupError(
+                f"{self.path} must be writable, and belong to the broker's account {name}. If it "
+                f"has another owner, run as root: chown -R {quote(name)} {quote(str(self.path))}/"
+            )
+
+    def switch_to(self, side: Path) -> None:
+        """Make a finished side the current one."""
+        for name in (_REFUSAL, _NEW_LINK):
+            trees.discard(self._disk, str(self.path / name))
+        (self.path / _NEW_LINK).symlink_to(side.name)
+        self._disk.rename(str(self.path / _NEW_LINK), str(self.path / CURRENT))
+        trees.sync_folders(self._disk, str(self.path))
+        self._has_had_copy = True
+
+    @contextmanager
+    def remember_damage(self) -> Iterator[Mapping[str, str]]:
+        """Yield the damaged files that have stopped the updates, and add those of a new refusal.
+
+        Retention or compaction would soon make the damage look like their own work.
+        """
+        path = self.path / _REFUSAL
+        known = read_document(path, dict[str, str]) if path.exists() else {}
+        try:
+            yield known
+        except RefusedError as error:
+            if error.reasons.keys() - known.keys():
+                write_document(self._disk, path, {**error.reasons, **known})
+            raise
+
+
+@contextmanager
+def wait_for_lock(directory: Path) -> Iterator[None]:
+    """Lock the directory of the copy or of its spare side, unless that does not exist yet."""
+    deadline = time.monotonic() + LOCK_SECONDS
+    with ExitStack() as stack:
+        while directory.exists():
+            with suppress(BlockingIOError):
+                stack.enter_context(lock_folder(directory))
+                break
+            if time.monotonic() > deadline:
+                raise CopyInUseError(f"another command is using {directory}")
+            time.sleep(0.05)
+        yield

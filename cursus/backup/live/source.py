@@ -1,0 +1,75 @@
+"""Get a cut for an update: its whole listing first, and then only the files that have changed.
+
+An update needs a running broker. A backup of a stopped one holds the lock that a start needs, and
+would copy torn tails that the start removes. So nothing here opens the broker's lock file.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from cursus import layout
+from cursus.backup.channel import CutListing
+from cursus.backup.copy_files import BackupError
+from cursus.backup.sources import (
+    BrokerNotReadyError,
+    RunningBrokerSource,
+    connect_to_broker,
+    decode_safe_path,
+)
+
+#: The paths of one request. It must fit into a packet, also in Base64.
+_REQUEST_CHARACTERS: Final = 8000
+
+
+class UpdateSource(RunningBrokerSource):
+    """A cut, with the status of its ``files`` and ``directories`` by their relative paths."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        super().__init__(connection, lock=None)
+        if (file := self._listing_file) is None:
+            raise BackupError("the broker has sent an unexpected response")
+        with file:
+            data = file.pread(file.size, 0)
+        listing = msgspec.json.decode(data, type=CutListing)
+        self.facts = listing.facts
+        entries = {decode_safe_path(it): it.status for it in listing.entries}
+        self.files = {path: it for path, it in entries.items() if it.type == "file"}
+        self.directories = {path: it for path, it in entries.items() if it.type == "directory"}
+        for path in sorted(entries.keys() - self.files.keys() - self.directories.keys()):
+            if not layout.is_checksum_file(path):
+                raise BackupError(
+                    f"{path} is a link or a special file, which no backup can have. Remove it "
+                    "from the log directory, or put the real file in its place"
+                )
+
+    def skip(self, paths: Iterable[str]) -> None:
+        """Tell the broker not to pass these files."""
+        batch, length = [], 0
+        for path in paths:
+            batch.append(path)
+            if (length := length + len(path)) > _REQUEST_CHARACTERS:
+                self.confirm(copied=batch)
+                batch, length = [], 0
+        self.confirm(copied=batch)
+
+
+@contextmanager
+def open_update_source(log_dir: str) -> Iterator[UpdateSource]:
+    """Yield a cut. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``."""
+    try:
+        lock = os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
+        connection = connect_to_broker(log_dir, lock, is_update=True)
+    except (FileNotFoundError, BrokerNotReadyError):
+        raise BrokerNotReadyError(
+            f"no broker is ready on {log_dir}. An update needs a running broker of version 0.27.0 "
+            "or later. If the broker has a container, run this command there"
+        ) from None
+    with connection:
+        yield UpdateSource(connection)

@@ -1,0 +1,303 @@
+"""Bring a live copy up to date from one cut of a running broker.
+
+An update changes only the spare side, so it can end at any moment::
+
+    1  lock the copy and its spare side, get a cut, and check what its listing lacks (``rules``)
+    2  mark the spare side as unfinished
+    3  for each file that has only grown, append what the current side has more, and then the
+       broker's new bytes. Copy the other changed files as a whole. Release the cut
+    4  check those that replace an older copy (``rules``)
+    5  take the unchanged files from the current side, if the spare lacks them
+    6  write the checksum list and the state, sync everything, and switch the link
+
+So each byte is taken from the broker only once, and later damage to it does not reach the copy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import secrets
+import stat
+import time
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from itertools import filterfalse
+from pathlib import Path
+from typing import Final
+
+from cursus import layout
+from cursus.backup.channel import OpenFile
+from cursus.backup.copy_files import BackupError, SourceFile, read_entry
+from cursus.backup.free_space import Reserve
+from cursus.backup.live import rules
+from cursus.backup.live.directory import CopyDirectory, wait_for_lock
+from cursus.backup.live.source import UpdateSource, open_update_source
+from cursus.backup.live.spare import Spare, list_sizes
+from cursus.backup.live.state import (
+    CopiedFile,
+    State,
+    classify,
+    identify,
+    read_document,
+    take_stamp,
+)
+from cursus.backup.staging import describe_os_error, retry_lost_cuts
+from cursus.evidence.live_copy import BACKUP, CURRENT, STATE
+from cursus.findings import FormatError
+from cursus.formats.metadata import manifest
+from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
+from cursus.formats.segment.offset_index import ENTRY_BYTES
+from cursus.host.attributes import Attributes, restrict_mode
+from cursus.layout import FileKind
+from cursus.storage.disk.durable import DIRECTORY_MODE, Durable
+
+#: A file has only grown if it is the same file, and still has this many last bytes of its copy.
+_OVERLAP_BYTES: Final = 4096
+#: The broker replaces all other files as a whole.
+_GROWING_KINDS: Final = layout.APPENDED_KINDS | {
+    FileKind.SEGMENT_INDEX,
+    FileKind.SEGMENT_CHECKSUMS,
+    FileKind.AGGREGATE_INDEX,
+    FileKind.AGGREGATE_KEYS,
+}
+_KEEP_ALIVE_SECONDS: Final = 1
+
+
+class LiveCopy:
+    """The live copy of ``log_dir`` in the directory ``path``."""
+
+    def __init__(self, log_dir: str, path: str, disk: Durable | None = None) -> None:
+        self.log_dir, self.disk = log_dir, disk or Durable()
+        self.directory = CopyDirectory(Path(path), log_dir, self.disk)
+        self.backup = Path(path, CURRENT, BACKUP)
+        self.attributes = Attributes[str](self.disk)
+        #: The unfinished SHA-256 of each growing file. ``hashlib`` cannot save these, so a new
+        #: process reads such a file once.
+        self.hashes: dict[str, hashlib._Hash] = {}
+
+    def update(self) -> int:
+        """Make one update, and return the number of new bytes. Raises :class:`BackupError`."""
+        try:
+            with self.directory.lock() as (current, spare):
+                old = read_document(current / STATE, State) if current else State()
+                with wait_for_lock(spare), self.directory.remember_damage() as damage:
+                    new_bytes = retry_lost_cuts(lambda: _Update(self, old, spare, damage).run())
+                self.directory.switch_to(spare)  # readers must find it unlocked
+        except OSError as error:
+            raise BackupError(describe_os_error(error, str(self.directory.path))) from error
+        return new_bytes
+
+
+class _Update:
+    """One attempt to bring a ``side`` from the ``old`` state of the current one to a new cut.
+
+    ``damage`` has the reasons why earlier updates were refused, by path.
+    """
+
+    _source: UpdateSource
+    _spare: Spare
+
+    def __init__(self, copy: LiveCopy, old: State, side: Path, damage: Mapping[str, str]) -> None:
+        self._copy, self._old, self._side, self._damage = copy, old, side, damage
+        self._current = copy.backup
+        self._current_sizes = dict(list_sizes(self._current))
+        self._files: dict[str, CopiedFile] = {}
+        #: The staged files that do not continue their old copies.
+        self._replaced: dict[str, Path] = {}
+        self._origin = secrets.randbits(48)
+        self._confirmed_at = time.monotonic()
+        self._new_bytes = 0
+
+    def run(self) -> int:
+        began_ns, damage = time.time_ns(), self._damage
+        with ExitStack() as stack:
+            with open_update_source(self._copy.log_dir) as source:
+                self._source = source
+                self._copy.directory.require_access()
+                rules.require_same_store(self._old, source)
+                rules.refuse_files({it: damage[it] for it in damage.keys() - source.files.keys()})
+                if (manifest_entry := source.take(copied=(), path=layout.MANIFEST)) is None:
+                    raise rules.RefusedError(f"{layout.MANIFEST} is gone")
+                stack.enter_context(manifest_entry.file)
+                judge = rules.Rules(self._old, source, self._read_definitions(manifest_entry))
+                judge.check_listing()
+                self._prepare_spare()
+                stack.callback(self._spare.discard_incoming)
+                self._copy_changed_files(manifest_entry)
+            self._confirmed_at = math.inf  # the cut has ended
+            judge.check_replaced(self._current, self._replaced)
+            self._copy_unchanged_files()
+            missing_logs = sorted(source.facts.missing_logs)
+            state = State(1, source.facts.run_id, missing_logs, judge.topics, self._files)
+            self._spare.finish(state, began_ns)
+        self._copy.hashes = {key: it for key, it in self._copy.hashes.items() if key in self._files}
+        return self._new_bytes
+
+    def _read_definitions(self, entry: SourceFile) -> tuple[manifest.TopicDefinition, ...]:
+        try:
+            return manifest.decode(b"".join(self._read(entry, 0, entry.status.size))).definitions
+        except FormatError as error:
+            raise rules.RefusedError(f"{entry.path} is damaged: {error.message}") from None
+
+    def _prepare_spare(self) -> None:
+        """Do step 2."""
+        copy, source = self._copy, self._source
+        reserve = Reserve(copy.log_dir, str(self._side), source.min_free_bytes)
+
+        def before_write() -> None:
+            reserve.require()
+            self._keep_alive()
+
+        self._spare = spare = Spare(self._side, copy.disk, copy.attributes, before_write)
+        top_mode = DIRECTORY_MODE & stat.S_IMODE(os.stat(copy.log_dir).st_mode)
+        modes = {"": top_mode} | {path: it.mode for path, it in source.directories.items()}
+        for path, mode in modes.items():
+            modes[path] = restrict_mode(mode, os.path.join(copy.log_dir, path), spare.group)
+        spare.prepare(modes, source.files)
+        # The copy omits the hole of an index.
+        new_files = filterfalse(layout.may_skip_holes, source.files.keys() - spare.sizes.keys())
+        reserve.require(sum(source.files[path].size for path in new_files))
+
+    def _is_unchanged(self, path: str) -> bool:
+        """Is the broker's file as at the last update, and has nobody deleted its copy?"""
+        old = self._old.files.get(path)
+        return (
+            old is not None
+            and old.stamp == take_stamp(self._source.files[path])
+            and old.size == self._current_sizes.get(path)
+        )
+
+    def _copy_changed_files(self, manifest_entry: SourceFile) -> None:
+        """Do step 3."""
+        source = self._source
+        unchanged = set(filter(self._is_unchanged, source.files))
+        source.skip(unchanged)
+        # While damage lasts, an attempt must end before it has copied all that is new since then.
+        damaged = [path for path in self._damage if path not in unchanged]
+        if layout.MANIFEST not in unchanged:
+            self._files[layout.MANIFEST] = self._copy_file(manifest_entry)
+        copied: list[str] = []
+        while (entry := source.take(copied, damaged.pop() if damaged else None)) is not None:
+            with entry.file:
+                try:
+                    self._files[entry.path] = self._copy_file(entry)
+                except OSError as error:
+                    source.confirm(copied=())  # a lost cut explains a file that has become shorter
+                    error.filename = error.filename or f"cannot copy {entry.path}"
+                    raise
+            copied = [entry.path]
+
+    def _copy_unchanged_files(self) -> None:
+        """Do step 5."""
+        for path in self._source.files.keys() - self._files.keys():
+            self._files[path] = old = self._old.files[path]
+            if not self._spare.is_up_to_date(path, old):
+                self._spare.extend(path, self._current, old, (), old.mode, old.stamp.mtime_ns)
+
+    def _copy_file(self, entry: SourceFile) -> CopiedFile:
+        path, old, kind = entry.path, self._old.files.get(entry.path), classify(entry.path).kind
+        stamp = take_stamp(entry.status)
+        mode = restrict_mode(stamp.mode, entry.file.descriptor, self._spare.group)
+        grown = old if old and kind in _GROWING_KINDS and self._has_grown(entry, old) else None
+        size = _measure_file(entry, kind, grown.size if grown else 0)
+        if grown and size == grown.size:
+            self._spare.extend(path, self._current, grown, (), mode, stamp.mtime_ns)
+            return CopiedFile(stamp, size, mode, grown.digest, grown.origin)
+        if grown and size > grown.size and (digest := self._resume_hash(path, grown)):
+            more = self._read_new(entry, grown.size, size, digest)
+            self._spare.extend(path, self._current, grown, more, mode, stamp.mtime_ns)
+            origin = grown.origin
+        else:
+            is_replaced = (
+                old and kind in layout.APPENDED_KINDS and not self._is_continued(entry, old)
+            )
+            if is_replaced and path in self._damage:
+                rules.refuse_files({path: self._damage[path]})
+            digest, origin = hashlib.sha256(), self._origin
+            self._spare.stage(path, self._read_new(entry, 0, size, digest), mode, stamp.mtime_ns)
+            if is_replaced:
+                self._replaced[path] = self._spare.staged[path]
+        if kind in _GROWING_KINDS:
+            self._copy.hashes[path] = digest
+        return CopiedFile(stamp, size, mode, digest.hexdigest(), origin)
+
+    def _has_grown(self, entry: SourceFile, old: CopiedFile) -> bool:
+        """Test cheaply whether the broker has at most appended to a file."""
+        if identify(entry.status) != old.stamp.identity or entry.status.size < old.size:
+            return False
+        start = max(old.size - _OVERLAP_BYTES, 0)
+        with suppress(OSError), OpenFile.at(str(self._current / entry.path)) as copy:
+            tail = copy.pread(_OVERLAP_BYTES, start)
+            return copy.size == old.size and tail == entry.file.pread(old.size - start, start)
+        return False
+
+    def _is_continued(self, entry: SourceFile, old: CopiedFile) -> bool:
+        """Prove that a file begins with its copy, as one does that somebody has put back.
+
+        The empty logs of the internal topic prove nothing, because an emptied directory has them.
+        """
+        if not old.size and classify(entry.path).topic == layout.INTERNAL_TOPIC:
+            return identify(entry.status) == old.stamp.identity
+        return entry.status.size >= old.size and self._verify_start(entry, old) is not None
+
+    def _resume_hash(self, path: str, old: CopiedFile) -> hashlib._Hash | None:
+        """Return the hash of the current copy, or ``None`` if that is damaged.
+
+        The file is then copied again, because a new checksum must not hide the damage.
+        """
+        if (known := self._copy.hashes.get(path)) and known.hexdigest() == old.digest:
+            return known.copy()
+        with suppress(OSError), OpenFile.at(str(self._current / path)) as file:
+            return self._verify_start(SourceFile(path, self._source.files[path], file, None), old)
+        return None
+
+    def _verify_start(self, entry: SourceFile, old: CopiedFile) -> hashlib._Hash | None:
+        """Return the hash of a file's first bytes, if they are those of the ``old`` copy."""
+        digest = hashlib.sha256()
+        for data in self._read(entry, 0, old.size):
+            digest.update(data)
+        return digest if digest.hexdigest() == old.digest else None
+
+    def _read_new(
+        self, entry: SourceFile, start: int, end: int, digest: hashlib._Hash
+    ) -> Iterator[bytes]:
+        for data in self._read(entry, start, end):
+            digest.update(data)
+            self._new_bytes += len(data)
+            yield data
+
+    def _read(self, entry: SourceFile, start: int, end: int) -> Iterator[bytes]:
+        for _, data in read_entry(entry, start, end):
+            self._keep_alive()
+            yield data
+
+    def _keep_alive(self) -> None:
+        """Keep the broker from giving up the cut during a long file."""
+        if time.monotonic() - self._confirmed_at > _KEEP_ALIVE_SECONDS:
+            self._source.confirm(copied=())
+            self._confirmed_at = time.monotonic()
+
+
+def _measure_file(entry: SourceFile, kind: FileKind, known: int) -> int:
+    """Return how many bytes to copy. The first ``known`` ones have been copied before.
+
+    The copy omits what the broker will overwrite or cut off, so that its files only grow.
+    """
+    file, size = entry.file, entry.status.size
+    if kind is FileKind.AGGREGATE_SNAPSHOTS:  # a torn tail stays until the partition is first used
+        headers = iter_snapshot_headers(
+            lambda count, at: file.pread(count, known + at), size - known
+        )
+        return known + max((start + length for *_, start, length in headers), default=0)
+    if kind is not FileKind.SEGMENT_INDEX:
+        return size
+
+    def is_beyond_cut(start: int) -> bool:
+        data = file.pread(ENTRY_BYTES, start)
+        return not any(data) or int.from_bytes(data[ENTRY_BYTES // 2 :]) >= (entry.log_bytes or 0)
+
+    starts = range(0, size - ENTRY_BYTES + 1, ENTRY_BYTES)
+    return ENTRY_BYTES * bisect_left(starts, True, key=is_beyond_cut)

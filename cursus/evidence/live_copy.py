@@ -1,0 +1,83 @@
+"""The names in the directory of a *live copy*, and the lock that keeps its updates from a reader.
+
+``cursus.backup.live`` writes such a copy. It has two *sides*::
+
+    current -> a         a link to the side of the last finished update
+    a/backup/            an ordinary backup
+    a/state.json         what the copier remembers of it; only a finished side has this file
+    b/...                the *spare* side, which is one update older, or half updated
+
+The backup is one level below the link, because no command takes a link for a log directory.
+
+A reader *pins* a side with a shared lock on its directory, and reads it by its real path. An update
+waits until it can lock the spare side exclusively.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+from cursus import layout
+from cursus.evidence.fs.directory_lock import lock_folder
+
+SIDES: Final = ("a", "b")
+CURRENT: Final = "current"
+BACKUP: Final = "backup"
+STATE: Final = "state.json"
+#: The broker's metrics look for a live copy under this name in ``backup_series_dir``.
+NAME_IN_SERIES: Final = "live"
+#: An attempt fails only if an update takes the side just after the link has led to it.
+_PIN_ATTEMPTS: Final = 5
+
+
+def find_side(path: str) -> Path | None:
+    """Return the side whose backup has this real path, or contains it as a topic's directory."""
+    for backup in (Path(path), Path(path).parent):
+        side = backup.parent
+        if backup.name == BACKUP and side.name in SIDES and os.path.islink(side.with_name(CURRENT)):
+            return side
+    return None
+
+
+def name_current_backup(path: str) -> str:
+    """Replace the path of a side's backup by the lasting one. Any other path stays as it is."""
+    side = find_side(path)
+    return str(side.with_name(CURRENT) / BACKUP) if side and side / BACKUP == Path(path) else path
+
+
+@contextmanager
+def pin_backup(path: str) -> Iterator[str]:
+    """Yield the path at which to read a directory, which no update changes until the block ends.
+
+    Outside a live copy, that is ``path`` itself. Raises ``OSError``.
+    """
+    for _ in range(_PIN_ATTEMPTS):
+        real_path = os.path.realpath(path)
+        if (side := find_side(real_path)) is None:
+            yield path
+            return
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(lock_folder(side, shared=True))
+            except BlockingIOError:
+                continue
+            # The current side is finished, even if somebody has deleted its state.
+            if (side / STATE).exists() or side.with_name(CURRENT).resolve() == side:
+                yield real_path
+                return
+    raise OSError(
+        errno.EBUSY, f"this side of a live copy is half updated. Use {CURRENT}/{BACKUP}", path
+    )
+
+
+def read_update_time(copy: Path) -> float:
+    """Return the Unix time at which the last finished update began, or 0. Raises ``OSError``."""
+    try:
+        return os.stat(copy / CURRENT / BACKUP / layout.CHECKSUM_LIST).st_mtime
+    except (FileNotFoundError, NotADirectoryError):
+        return 0

@@ -31,6 +31,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
 from cursus.evidence.fs.files import open_file
+from cursus.evidence.live_copy import NEW_COPY_ADVICE, find_side
 from cursus.formats.metadata.access_risks import (
     Risk,
     find_risks,
@@ -226,6 +227,8 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     else:
         yield "Done. Start the broker."
     yield from corrections
+    if paths.source is not None and find_side(paths.source):
+        yield NEW_COPY_ADVICE
     if needs_offsets and paths.source is not None:
         yield "Start the broker, and restore the consumer offsets before you start any consumer."
         yield f"The remaining recovery steps are in {recovery_report.report_path(paths.source)}."

@@ -74,7 +74,7 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
         return
     verdict = f"inspect-db verdict {quote(copy.log_dir)}"
     with suppress(OSError):
-        if seconds := int(read_update_time(copy.directory.path)):
+        if seconds := int(read_update_time(copy.path)):
             when = timestamps.format_rfc3339(timestamps.from_unix_ns(seconds * 10**9))
             yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
             yield (
@@ -86,7 +86,7 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
 
 
 def _list_warnings(copy: LiveCopy) -> Iterator[str]:
-    path = str(copy.directory.path)
+    path = str(copy.path)
     with suppress(OSError):
         if volatile_disk := archive_warning(path, copy.log_dir, "copied files"):
             yield f"warning: {volatile_disk}. Choose a persistent disk"

@@ -31,6 +31,11 @@ BACKUP: Final = "backup"
 STATE: Final = "state.json"
 #: The broker's metrics look for a live copy under this name in ``backup_series_dir``.
 NAME_IN_SERIES: Final = "live"
+#: For the steps after a recovery or a restore, which no live copy follows.
+NEW_COPY_ADVICE: Final = (
+    "If you keep a live copy, begin a new one in an empty directory. Keep the old one until the "
+    "first update has finished."
+)
 #: An attempt fails only if an update takes the side just after the link has led to it.
 _PIN_ATTEMPTS: Final = 5
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
+from cursus.evidence.live_copy import NEW_COPY_ADVICE
 from cursus.formats.recovery import positions
 from cursus.formats.recovery.salvage_report import DatedPositions
 from cursus.layout import FileClass
@@ -36,7 +37,7 @@ _BUILT: Final = PlannedStep("build", "Already done.")
 _NEW_BACKUP: Final = PlannedStep(
     "backup",
     "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`.",
-)
+).with_notes("after", NEW_COPY_ADVICE)
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (
     "Check with the team that runs the consumers, because offsets cannot be moved back."

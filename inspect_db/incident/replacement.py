@@ -23,6 +23,7 @@ from cursus import layout
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import find_backup_change
+from cursus.evidence.live_copy import NEW_COPY_ADVICE
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
@@ -111,7 +112,9 @@ def assess_empty_directory(
         *([PlannedStep("install", "Unpack the backup.", unpack)] if unpack else []),
         install.with_notes("after", *warnings),
         cutover.START,
-        cutover.START_APPLICATIONS.with_notes("before", applications.REBUILD_PROJECTIONS),
+        cutover.START_APPLICATIONS.with_notes(
+            "before", applications.REBUILD_PROJECTIONS
+        ).with_notes("after", NEW_COPY_ADVICE),
     ]
     text = (
         f"Data is missing. The directory {state}, but {backup.label} has "

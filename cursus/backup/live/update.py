@@ -71,8 +71,8 @@ class LiveCopy:
 
     def __init__(self, log_dir: str, path: str, disk: Durable | None = None) -> None:
         self.log_dir, self.disk = log_dir, disk or Durable()
-        self.directory = CopyDirectory(Path(path), log_dir, self.disk)
-        self.backup = Path(path, CURRENT, BACKUP)
+        self.path, self.backup = Path(path), Path(path, CURRENT, BACKUP)
+        self.directory = CopyDirectory(self.path, log_dir, self.disk)
         self.attributes = Attributes[str](self.disk)
         #: The unfinished SHA-256 of each growing file. ``hashlib`` cannot save these, so a new
         #: process reads such a file once.
@@ -81,6 +81,9 @@ class LiveCopy:
     def update(self) -> int:
         """Make one update, and return the number of new bytes. Raises :class:`BackupError`."""
         try:
+            # A link can be turned to a new copy at any time, which must not split an update.
+            if (real_path := Path(os.path.realpath(self.path))) != self.directory.path:
+                self.directory = CopyDirectory(real_path, self.log_dir, self.disk)
             with self.directory.lock() as (current, spare):
                 old = read_document(current / STATE, State) if current else State()
                 with wait_for_lock(spare), self.directory.remember_damage() as damage:
@@ -102,7 +105,7 @@ class _Update:
 
     def __init__(self, copy: LiveCopy, old: State, side: Path, damage: Mapping[str, str]) -> None:
         self._copy, self._old, self._side, self._damage = copy, old, side, damage
-        self._current = copy.backup
+        self._current = copy.directory.path / CURRENT / BACKUP
         self._current_sizes = dict(list_sizes(self._current))
         self._files: dict[str, CopiedFile] = {}
         #: The staged files that do not continue their old copies.

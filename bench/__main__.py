@@ -46,6 +46,7 @@ GROUPS: Final = (
     "streams",
     "bad_day",
     "backup",
+    "live_copy",
     "fleet",
     "checksums",
     "times",

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.directory import CopyInUseError
 from cursus.backup.live.rules import RefusedError
@@ -19,7 +20,7 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import recognise
 from cursus.evidence.live_copy import read_update_time
 from cursus.formats import timestamps
-from cursus.host.access import find_log_owner
+from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
 from cursus.host.room import shares_free_space
 
@@ -63,8 +64,9 @@ def run_updates(
 
 def _leave_root(log_dir: str) -> None:
     """Run as the broker's account, which owns a backup, and reads it for the metrics."""
-    if os.geteuid() == 0 and (owner := find_log_owner(log_dir)):
-        with suppress(OSError):  # a user namespace may not have that account
+    with suppress(OSError):  # the broker may not have started yet
+        owner = Account.from_stat(os.lstat(os.path.join(log_dir, layout.MANIFEST)))
+        if os.geteuid() == 0 != owner.uid:
             owner.become()
 
 
@@ -82,7 +84,7 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
                 "in an empty directory, and keep this one until then."
             )
             verdict += f" --fill-from {quote(str(copy.backup))}"
-    yield f"To find out what has happened, run: {verdict}"
+    yield f"Check the log directory, with the broker's --config if it has one: {verdict}"
 
 
 def _list_warnings(copy: LiveCopy) -> Iterator[str]:

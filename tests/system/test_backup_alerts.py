@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from prometheus_client.utils import floatToGoString
 from server.process_help import fetch, run_process
 from support.alert_rules import (
     MISSED,
@@ -33,7 +34,7 @@ from system.containers.hosts import require
 
 pytestmark = needs_promtool
 FAILED, OVERDUE = "CursusBackupFailed", "CursusBackupOverdue"
-UNREADABLE = "CursusBackupFolderUnreadable"
+UNREADABLE, LIVE_COPY = "CursusBackupFolderUnreadable", "CursusLiveCopyOverdue"
 BACKUP_NAME, BACKUP_TIME = "2020-01-01T000000Z", 1_577_836_800
 IS_READABLE, IS_UNREADABLE = (f"\ncursus_backup_folder_readable {n}.0" for n in (1, 0))
 
@@ -251,3 +252,41 @@ def test_a_folder_that_begins_to_hang_alerts_and_takes_one_thread(tmp_path, shar
         expect("51h", [OVERDUE]),
     ]
     require_alerts(tmp_path, [before, *[hung] * 50, after], checks, "1h")
+
+
+def set_update_time(copy, seconds):
+    (copy / "current/backup").mkdir(parents=True, exist_ok=True)
+    (listing := copy / "current/backup" / layout.CHECKSUM_LIST).touch()
+    os.utime(listing, (seconds, seconds))
+
+
+def test_a_live_copy_alerts_ten_minutes_after_its_last_update(tmp_path, folder):
+    """The copy is on another disk. A copier that has died or refuses leaves the time as it is."""
+    (folder / "live").symlink_to(tmp_path / "disk")
+    times = {minute: BACKUP_TIME + 60 * minute - 1 for minute in (2, 20)}
+
+    def update_twice(scrape):
+        for seconds in times.values():
+            set_update_time(tmp_path / "disk", seconds)
+            scrape(f"live_copy_timestamp_seconds {floatToGoString(seconds)}")
+
+    first, second = collect_pages(tmp_path, folder, update_twice)
+    pages = [MISSED] * 2 + [first] * 14 + [MISSED] + [first] * 3 + [second] * 2
+    require_alerts(tmp_path, pages, expect_timeline({13: LIVE_COPY, 20: ""}, 22))
+
+
+@pytest.mark.parametrize("state", ["never", "disk is missing", "link is gone"])
+def test_a_missing_live_copy_alerts_only_if_there_should_be_one(tmp_path, folder, state):
+    def lose_copy(scrape):
+        if state != "never":
+            (folder / "live").symlink_to(tmp_path / "disk")
+        if state == "link is gone":
+            set_update_time(tmp_path / "disk", BACKUP_TIME + 599)
+            scrape("live_copy_timestamp_seconds 1")
+            (folder / "live").unlink()
+        scrape(f"live_copy_expected {int(state == 'disk is missing')}.0")
+        scrape("live_copy_timestamp_seconds 0.0")
+
+    first, *_, last = collect_pages(tmp_path, folder, lose_copy)
+    checks = [expect("14m", [], during="14m"), expect("30m", [LIVE_COPY] * (state != "never"))]
+    require_alerts(tmp_path, [MISSED] * 10 + [first] + [last] * 20, checks)

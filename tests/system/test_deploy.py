@@ -74,6 +74,7 @@ def test_the_units_are_accepted(tmp_path: Path) -> None:
         "cursus-backup.service",
         "cursus-backup.timer",
         "docker-backup.service",
+        "cursus-live-copy.service",
     )
     for name in names:
         unit = (ROOT / "deploy" / name).read_text("utf-8")

@@ -96,7 +96,7 @@ def test_a_broker_comes_back_from_the_repository(site):  # noqa: F811
     site.run(NIGHT)
     bank.pass_day()
     site.run(f"LOG_RETENTION_HOURS=0 {NIGHT}", (1,))
-    site.run("mkdir series/.cursus-backup-killed series/being-deleted")
+    site.run("mkdir series/.cursus-backup-killed series/being-deleted series/live")
     run_unit(site)
 
     site.run("rm -r logs series cache && mkdir logs series && systemctl start cursus")

@@ -87,16 +87,17 @@ class Rules:
 
     def _is_removed(self, topic: str) -> bool:
         before, now = self._old.topics[topic], self.topics.get(topic)
-        files = self._source.files
+        source = self._source
+        old_stamp = self._old.files[layout.MANIFEST].stamp
+        stamp = take_stamp(source.files[layout.MANIFEST])
         if now is None:
-            if topic in self._source.directories and any(
-                it == topic for it, _ in _group_logs(files)
-            ):
+            is_put_back = not self._is_same_run and stamp.mtime_ns < old_stamp.mtime_ns
+            has_logs = topic in source.directories and (topic, 0) in _group_logs(source.files)
+            if is_put_back or has_logs:
                 raise RefusedError(f"{layout.MANIFEST} has lost the topic {topic}")
             return True
         if now.directory != before.directory:
-            # A broker that creates a topic writes the manifest. `cp` does not.
-            return take_stamp(files[layout.MANIFEST]) != self._old.files[layout.MANIFEST].stamp
+            return stamp != old_stamp  # a broker that creates a topic writes the manifest
         if now.revision < before.revision or now.lifecycle_epoch < before.lifecycle_epoch:
             raise RefusedError(f"{layout.MANIFEST} has gone back to an earlier state of {topic}")
         return now.lifecycle_epoch > before.lifecycle_epoch

@@ -179,7 +179,7 @@ class _Update:
         unchanged = set(filter(self._is_unchanged, source.files))
         source.skip(unchanged)
         # While damage lasts, an attempt must end before it has copied all that is new since then.
-        damaged = [path for path in self._damage if path not in unchanged]
+        damaged = sorted(self._damage.keys() - unchanged, reverse=True)
         if layout.MANIFEST not in unchanged:
             self._files[layout.MANIFEST] = self._copy_file(manifest_entry)
         copied: list[str] = []

@@ -39,7 +39,7 @@ class BackupWatcher:
         self._folder = folder
         self._readable_until = 0.0
         self._last_problem = ""
-        self._unstarted = [self._watch_live_copy, self._watch_folder]
+        self._unstarted = [(self._watch_live_copy, "live-copy"), (self._watch_folder, "backups")]
         self._stopped = threading.Event()
 
     @property
@@ -51,7 +51,7 @@ class BackupWatcher:
         """Start the threads, unless they run. At the limit of processes, a later call retries."""
         try:
             while self._unstarted:
-                start_background_thread(self._unstarted[-1], "backups")
+                start_background_thread(*self._unstarted[-1])
                 self._unstarted.pop()
         except RuntimeError:
             self._log_problem(logging.WARNING, "cannot be read: no thread can start")

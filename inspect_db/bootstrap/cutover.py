@@ -36,8 +36,9 @@ START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.
 _BUILT: Final = PlannedStep("build", "Already done.")
 _NEW_BACKUP: Final = PlannedStep(
     "backup",
-    "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`.",
-).with_notes("after", NEW_COPY_ADVICE)
+    "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`; "
+    + NEW_COPY_ADVICE.lower(),
+)
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (
     "Check with the team that runs the consumers, because offsets cannot be moved back."

@@ -114,7 +114,7 @@ def test_the_advice_of_a_refusal_brings_back_the_records_and_a_new_copy(shop, ac
     assert f"{shop.folder}/b" not in steps  # the side would be outdated by the next update
     commands = re.findall(r"(?m)^ {8,}((?:cursus replace|inspect-db recover) .*)", steps)
     said = steps + shop.run("\n".join(commands))
-    assert "If you keep a live copy, begin a new one" in " ".join(said.split())
+    assert "you keep a live copy, begin a new one" in " ".join(said.split())
     shop.start()
     assert "begin a new copy" in shop.run(f"{UPDATE} live", allowed=(1,))
     shop.send("orders")

@@ -50,7 +50,7 @@ from cursus.evidence.checksums import find_backup_change, find_first_mismatch
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import pin_backup
+from cursus.evidence.live_copy import find_side, pin_backup
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
@@ -627,6 +627,8 @@ def _resolve_paths(log_dir: str, source: str | None, archive: str) -> ReplaceRec
     }
     if problem := ownership.explain_protected_path(resolved["--log-dir"]):
         raise ReplaceError(problem)
+    if find_side(resolved["--log-dir"]):
+        raise ReplaceError(f"{log_dir} is a live copy. Pass the broker's directory as --log-dir")
     if not os.path.isdir(resolved["--log-dir"]):
         raise ReplaceError(f"{log_dir} is not a directory. Create it for the broker's account")
     for flag_outside, path in resolved.items():

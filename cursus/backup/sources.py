@@ -286,7 +286,7 @@ class RunningBrokerSource:
     def _explain_disconnect(self) -> BackupError:
         """Tell a stopped broker from a running one, by testing whether its lock is free."""
         if self._lock is None:
-            return BrokerNotReadyError("the broker has stopped, or has given two backups priority")
+            return BrokerNotReadyError("the broker has stopped, or is busy with two other backups")
         try:
             fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:

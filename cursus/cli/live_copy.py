@@ -75,16 +75,20 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
     if not isinstance(error, RefusedError):
         return
     verdict = f"inspect-db verdict {quote(copy.log_dir)}"
+    check = "Check the log directory, with the broker's --config if it has one"
+    seconds = 0
     with suppress(OSError):
-        if seconds := int(read_update_time(copy.path)):
-            when = timestamps.format_rfc3339(timestamps.from_unix_ns(seconds * 10**9))
-            yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
-            yield (
-                "If you have restored or repaired the log directory on purpose, begin a new copy "
-                "in an empty directory, and keep this one until then."
-            )
-            verdict += f" --fill-from {quote(str(copy.backup))}"
-    yield f"Check the log directory, with the broker's --config if it has one: {verdict}"
+        seconds = int(read_update_time(copy.path))
+    if not seconds:
+        yield f"{check}: {verdict}"
+        return
+    when = timestamps.format_rfc3339(timestamps.from_unix_ns(seconds * 10**9))
+    yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
+    yield f"{check}: {verdict} --fill-from {quote(str(copy.backup))}"
+    yield (
+        "When you have repaired the log directory, or accept it as it is, begin a new copy in an "
+        "empty directory. Keep this one until then."
+    )
 
 
 def _list_warnings(copy: LiveCopy) -> Iterator[str]:

@@ -52,7 +52,7 @@ from cursus.evidence.fs.listing import Listing, take_listing
 from cursus.evidence.fs.location import Location
 from cursus.evidence.fs.lock_probe import is_in_use, is_path_in_use
 from cursus.evidence.fs.read_buffer import OnBytes, OnHole
-from cursus.evidence.live_copy import pin_backup
+from cursus.evidence.live_copy import name_current_backup, pin_backup
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
 from cursus.findings import Finding
@@ -171,7 +171,7 @@ class LogDirectory:
             raise LogDirectoryError(
                 "log_dir_not_real_directory",
                 f"{path} is {'a symbolic link' if is_link else 'not a directory'}",
-                os.path.realpath(path) if is_link else "",
+                name_current_backup(os.path.realpath(path)) if is_link else "",
             )
         location = Location(path, path) if isinstance(log_dir, str) else log_dir
         try:

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +38,7 @@ NEW_COPY_ADVICE: Final = (
 )
 #: An attempt fails only if an update takes the side just after the link has led to it.
 _PIN_ATTEMPTS: Final = 5
+_frozen: Final[ContextVar[dict[str, str]]] = ContextVar("frozen_backups")
 
 
 def find_side(path: str) -> Path | None:
@@ -49,9 +51,13 @@ def find_side(path: str) -> Path | None:
 
 
 def name_current_backup(path: str) -> str:
-    """Replace the path of a side's backup by the lasting one. Any other path stays as it is."""
-    side = find_side(path)
-    return str(side.with_name(CURRENT) / BACKUP) if side and side / BACKUP == Path(path) else path
+    """Return the lasting path for a live copy, its side, or its backup. Any other one stays."""
+    for copy in (Path(path), Path(path).parent, Path(path).parent.parent):
+        sides = [copy / name for name in SIDES]
+        is_part = Path(path) in {copy, *sides, *(side / BACKUP for side in sides)}
+        if is_part and os.path.islink(copy / CURRENT) and os.path.isdir(copy / CURRENT / BACKUP):
+            return str(copy / CURRENT / BACKUP)
+    return path
 
 
 @contextmanager
@@ -61,7 +67,7 @@ def pin_backup(path: str) -> Iterator[str]:
     Outside a live copy, that is ``path`` itself. Raises ``OSError``.
     """
     for _ in range(_PIN_ATTEMPTS):
-        real_path = os.path.realpath(path)
+        real_path = _frozen.get({}).get(os.path.normpath(path)) or os.path.realpath(path)
         if (side := find_side(real_path)) is None:
             yield path
             return
@@ -77,6 +83,24 @@ def pin_backup(path: str) -> Iterator[str]:
     raise OSError(
         errno.EBUSY, f"this side of a live copy is half updated. Use {CURRENT}/{BACKUP}", path
     )
+
+
+@contextmanager
+def freeze_backups(paths: Iterable[str]) -> Iterator[None]:
+    """Let this thread see the live copies among ``paths`` as they are now, until the block ends.
+
+    A command does this before it reads the log directory. Otherwise, an update could give the copy
+    newer records than the command has seen there, which would look like a loss.
+    """
+    with ExitStack() as stack:
+        pinned = dict(_frozen.get({}))
+        for path in paths:
+            with suppress(OSError, ValueError):  # reading the backup reports that
+                path = os.path.abspath(path)
+                if (real_path := stack.enter_context(pin_backup(path))) != path:
+                    pinned[path] = real_path
+        stack.callback(_frozen.reset, _frozen.set(pinned))
+        yield
 
 
 def read_update_time(copy: Path) -> float:

@@ -56,6 +56,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.deleted_files import list_deleted_files
+from cursus.evidence.live_copy import freeze_backups
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
@@ -123,7 +124,10 @@ def check_and_assess(
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
-    with open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan):
+    with (
+        freeze_backups(fill_from),
+        open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
+    ):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         return assess_plan(

@@ -25,6 +25,7 @@ import apsw
 from cursus.evidence.confirm import CheckAttempts, retry_until_confirmed
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import freeze_backups
 from inspect_db import sources
 from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_source_path
 from inspect_db.failure import Failure
@@ -67,6 +68,7 @@ def build(
         if not options.force:
             _check_origin(source.name, target)
         # A backup that is made from now on could have commits that the build does not see.
+        stack.enter_context(freeze_backups(options.history))
         backups = list_backups(options.history)
         if options.history:
             _check_history(source, backups, target)

@@ -30,6 +30,7 @@ from cursus.console.terminal import format_quantity, format_range
 from cursus.evidence import recovery_report
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
+from cursus.evidence.live_copy import find_side
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import expectations, positions
@@ -467,8 +468,9 @@ def _list_steps(
         rerun = PlannedStep("rerun", "Run the recovery again.", command)
         reason = "A broker was using the source, so this was only a rehearsal."
         return [cutover.STOP, rerun.with_notes("after", reason)]
+    is_copy = source.archive or find_side(os.path.realpath(source.name))
     steps = cutover.list_steps(
-        "BROKERS_LOG_DIR" if source.archive else source.name,
+        "BROKERS_LOG_DIR" if is_copy else source.name,
         request.paths,
         request.settings,
         _summarize_offsets(salvage_report, restore_plan),
@@ -479,9 +481,9 @@ def _list_steps(
         note = f"These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
         steps = add_notes(steps, "offsets", "connection", note)
     steps = add_notes(steps, "applications", "before", *map(safe_text, application_notes))
-    # For an archive, the broker's directory is unknown, so no script can replace it. Make every
+    # For a copy, the broker's directory is unknown, so no script can replace it. Make every
     # command an example, or a script would apply the new offsets to the old log.
-    return [step.as_example() for step in steps] if source.archive else steps
+    return [step.as_example() for step in steps] if is_copy else steps
 
 
 def _summarize_offsets(

@@ -25,6 +25,7 @@ from msgspec import structs
 
 from cursus.console.suggestions import suggest_name
 from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import freeze_backups
 from cursus.formats.recovery import salvage_report
 from cursus.formats.recovery.salvage_report import (
     Report,
@@ -102,6 +103,7 @@ def salvage_and_keep_open(
     ``times_dir`` is a directory for the times of the records (``times``).
     """
     with (
+        freeze_backups(fill_from),
         sources.open_source(log_dir) as source,
         open_and_check(source.require_files()) as checked,
         with_renames_reverted(*checked) as (evidence, plan, renames),

@@ -64,8 +64,8 @@ class CopyDirectory:
         for backup in (path / side / BACKUP for side in SIDES):
             if os.path.lexists(backup / layout.LOG_DIR_LOCK):
                 raise BackupError(
-                    f"a broker has run on {backup}, and an update would delete what it has "
-                    "written. Begin a new copy in an empty directory"
+                    f"a broker or a repair has used {backup}, and an update would delete what it "
+                    "has written. Begin a new copy in an empty directory"
                 )
         self._has_had_copy = True
         return path / name
@@ -96,8 +96,9 @@ class CopyDirectory:
         if is_unsafe or not can_write_in(str(self.path)):
             name = Account.current().name
             raise BackupError(
-                f"{self.path} must be writable, and belong to the broker's account {name}. If it "
-                f"has another owner, run as root: chown -R {quote(name)} {quote(str(self.path))}/"
+                f"{self.path} is on a read-only mount, or not writable for the broker's account "
+                f"{name}. If it has another owner, run as root: "
+                f"chown -R {quote(name)} {quote(str(self.path))}/"
             )
 
     def switch_to(self, side: Path) -> None:

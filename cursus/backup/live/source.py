@@ -63,6 +63,8 @@ class UpdateSource(RunningBrokerSource):
 @contextmanager
 def open_update_source(log_dir: str) -> Iterator[UpdateSource]:
     """Yield a cut. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``."""
+    if not os.path.lexists(log_dir):
+        raise BrokerNotReadyError(f"{log_dir} does not exist. Check the path, and its mount")
     try:
         lock = os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
         connection = connect_to_broker(log_dir, lock, is_update=True)

@@ -51,6 +51,7 @@ from cursus.formats.metadata import manifest
 from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode
+from cursus.host.room import DISK_FULL_ERRNOS
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import DIRECTORY_MODE, Durable
 
@@ -90,6 +91,10 @@ class LiveCopy:
                     new_bytes = retry_lost_cuts(lambda: _Update(self, old, spare, damage).run())
                 self.directory.switch_to(spare)  # readers must find it unlocked
         except OSError as error:
+            if error.errno in DISK_FULL_ERRNOS:
+                raise BackupError(
+                    f"the disk of {self.path} is full. Free up space there"
+                ) from error
             raise BackupError(describe_os_error(error, str(self.directory.path))) from error
         return new_bytes
 

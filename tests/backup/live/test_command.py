@@ -72,8 +72,10 @@ def test_a_wrong_directory_stays_as_it_is(shop):
         assert message in shop.run(f"{UPDATE} {path}", allowed=(1,))
         assert sorted(shop.root.glob(f"{path}/**/*")) == before
     assert not (shop.root / "missing").exists()
+    typo = "cursus backup --log-dir typo --update live"
+    assert f"{shop.root}/typo does not exist" in shop.run(typo, allowed=(1,))
     shop.run("touch live/a/backup/.cursus.lock")
-    assert "a broker has run on" in shop.run(f"{UPDATE} live", allowed=(1,))
+    assert "a broker or a repair has used" in shop.run(f"{UPDATE} live", allowed=(1,))
 
 
 def test_no_copy_begins_in_a_mount_point(tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """Commands read one state of a live copy, while its updates go on."""
 
 import os
+import re
 import sqlite3
 from contextlib import closing, suppress
 
@@ -11,6 +12,7 @@ from cursus.backup.live import directory
 from cursus.backup.live.directory import CopyInUseError
 from cursus.cli import storage
 from cursus.cli.main import main as cursus
+from cursus.client.sync import Client, Consumer
 from cursus.evidence.directory import LogDirectory
 from inspect_db.cli.program import run as inspect_db
 from inspect_db.load import BuildOptions
@@ -69,6 +71,51 @@ def test_a_command_outlasts_three_updates(shop, updates, capsys, program, comman
     assert shop.restore() == shop.sent["orders"]
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"verdict logs --strict --fill-from {COPY}",
+        f"salvage logs --fill-from {COPY} -o saved",
+        f"build logs --history {COPY} -o new.db",
+    ],
+)
+def test_the_copy_does_not_overtake_the_directory_it_is_compared_with(
+    shop, monkeypatch, capsys, command
+):
+    monkeypatch.chdir(shop.root)
+    real_walk, walks = LogDirectory._walk, []
+
+    def walk_and_update(self):
+        real_walk(self)
+        if self.log_dir == str(shop.logs) and not walks:
+            walks.append(self)
+            shop.send("orders", 5)
+            with (
+                Client(shop.broker.address) as client,
+                Consumer(client, "orders", group="late", until="end") as orders,
+            ):
+                list(orders)
+            shop.copy.update()
+
+    monkeypatch.setattr(LogDirectory, "_walk", walk_and_update)
+    sent = len(shop.sent["orders"])
+    is_salvage = command.startswith("salvage")  # that of a running broker is never complete
+    assert inspect_db(command.split()) == (3 if is_salvage else 0)
+    assert not re.search("left out|newer backup", "".join(capsys.readouterr()))
+    if is_salvage:
+        saved = "".join(it.read_text() for it in shop.root.glob("saved/**/*.ndjson"))
+        assert len(re.findall(r'"\d+-x*"', saved)) == sent
+
+
+def test_no_command_replaces_the_copy(shop):
+    before = shop.read_copy()
+    steps = shop.run(f"inspect-db recover {COPY} -o new")
+    assert "cursus replace --log-dir BROKERS_LOG_DIR" in steps
+    command = f"cursus replace --log-dir {COPY} --with new --archive old --execute"
+    assert "is a live copy" in shop.run(command, allowed=(1,))
+    assert shop.read_copy() == before
+
+
 def test_watch_follows_the_copy_and_lets_its_updates_finish(shop, monkeypatch):
     monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
     counts, database = [], shop.root / "watch.db"
@@ -101,3 +148,6 @@ def test_a_half_updated_side_is_not_read(shop):
 def test_the_directory_of_the_copy_leads_to_its_current_backup(shop):
     said = shop.run("inspect-db verdict logs --fill-from live", allowed=(1,))
     assert f"The log directory is {shop.backup}" in " ".join(said.split())
+    shop.run("ln -s live link")
+    for path in ("link", "live/current"):
+        assert f"link to {shop.backup};" in shop.run(f"inspect-db verdict {path}", allowed=(1,))

@@ -51,6 +51,7 @@ def test_an_update_can_end_at_any_write(shop, error, is_first):
     shop.send("orders", 6)
     shop.transact()
     before = None if is_first else shop.read_copy()
+    messages = set()
     for limit in count(0, 3):
         steps, side = count(), os.path.realpath(shop.backup)
 
@@ -61,7 +62,8 @@ def test_an_update_can_end_at_any_write(shop, error, is_first):
         try:
             observe(shop, fail).update()
             break
-        except (Killed, BackupError):
+        except (Killed, BackupError) as failure:
+            messages.add(str(failure))
             assert (shop.read_copy() if shop.backup.exists() else None) == before
             # What was not synced can be anything after a power cut.
             for log in shop.folder.glob("*/backup/orders/*.log"):
@@ -69,6 +71,8 @@ def test_an_update_can_end_at_any_write(shop, error, is_first):
                     with log.open("ab") as file:
                         file.write(b"junk")
     assert limit > 20
+    # One text for every file, or the service would print a line for each attempt.
+    assert messages <= {"", f"the disk of {shop.folder} is full. Free up space there"}
     for _ in range(2):
         assert shop.restore() == shop.sent["orders"]
         observe(shop, lambda _: None).update()

@@ -229,6 +229,7 @@ soak: setup
 	@$(CAMPAIGN) $(if $(MINUTES),beside-a-broker --options="--minutes $(MINUTES)",soak)
 
 # Every command and the nightly run beside a busy broker with 150 partitions, healthy and damaged.
+# Then 200 kills of the command that keeps a live copy of it, and 20 restores of that copy.
 busy: setup
 	@$(CAMPAIGN) busy
 

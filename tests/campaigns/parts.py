@@ -45,7 +45,7 @@ def _define_simulation(name: str, sample: int) -> Part:
 #: The samples add up to about 45 minutes. Short ones come last, so that both cores stay busy.
 PARTS = (
     Part(
-        "busy",
+        "busy/commands",
         "campaigns.busy.campaign",
         full="--verdicts 100 --nights 30 --others 20 --accidents 5",
         sample="--verdicts 5 --nights 2 --others 1 --accidents 1 --seed {seed}",
@@ -113,6 +113,12 @@ PARTS = (
         "client.judge",
         full="--programs 20000",
         sample="--programs 500 --seed {seed}",
+    ),
+    Part(
+        "busy/live-copy",
+        "campaigns.busy.live_copy",
+        full="--kills 200 --restarts 10 --restores 20 --readers 18",
+        sample="--kills 6 --restarts 2 --restores 1 --readers 1 --seed {seed}",
     ),
     _define_simulation("broker", sample=30),
     _define_simulation("engine", sample=30),

@@ -1,1 +1,1 @@
-"""Every command beside a large, busy broker. See :mod:`campaigns.busy.campaign`."""
+"""Commands beside a large, busy broker. ``campaign`` and ``live_copy`` are the two parts."""

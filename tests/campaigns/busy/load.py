@@ -8,6 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
 
+from cursus.client import CursusError
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 
 #: Small segments and short intervals, so that rolls, retention and compaction never pause.
@@ -33,11 +34,11 @@ def create_topics(client):
         client.create_topic(topic, **settings)
 
 
-class _Aborted(Exception):
+class Aborted(Exception):
     pass
 
 
-class _Application:
+class Application:
     """``counts`` has what all applications have done."""
 
     def __init__(self, client, name, seed, stop, counts):
@@ -65,13 +66,13 @@ class _Application:
 
     def transfer(self):
         for number in self.repeat(0.06):
-            with suppress(_Aborted), self.client.transaction(self.name) as transaction:
+            with suppress(Aborted), self.client.transaction(self.name) as transaction:
                 for amount in ("-1", "+1"):
                     key = f"shelf-{self.rng.randrange(99)}"
                     transaction.put(self.choose_topic("stock"), amount.ljust(400, "."), key=key)
                 if number % 5 == 4:
                     self.counts["aborts"] += 1
-                    raise _Aborted
+                    raise Aborted
             self.counts["transactions"] += 1
 
     def bill(self):
@@ -118,17 +119,18 @@ class _Application:
             self.counts["short-lived topics"] += 1
 
 
-_APPLICATIONS = (
-    *(_Application.publish, _Application.bill, _Application.read),
-    *(_Application.append_events, _Application.run_jobs, *[_Application.transfer] * 3),
+APPLICATIONS = (
+    *(Application.publish, Application.bill, Application.read),
+    *(Application.append_events, Application.run_jobs, *[Application.transfer] * 3),
 )
 
 
 @contextmanager
-def running_load(address, seed, *, may_fail=False):
+def running_load(address, seed, *, may_fail=False, applications=APPLICATIONS, restarts=False):
     """Yield a function that counts what the load has done, or raises an application's error.
 
-    After damage, an application ``may_fail``.
+    After damage, an application ``may_fail``. Beside a broker that ``restarts``, it begins again
+    after an error of the client.
     """
     stop, counts = threading.Event(), Counter()
 
@@ -138,11 +140,19 @@ def running_load(address, seed, *, may_fail=False):
         return counts.copy()
 
     def run(number, work):
-        with Client(address, timeout=120) as client:
-            work(_Application(client, f"{work.__name__}-{number}", seed, stop, counts))
+        application = Application(None, f"{work.__name__}-{number}", seed, stop, counts)
+        while not stop.is_set():
+            try:
+                with Client(address, timeout=120) as application.client:
+                    work(application)
+            except CursusError:
+                if not restarts:
+                    raise
+                counts["restarts of applications"] += 1
+                stop.wait(0.2)
 
-    pool = ThreadPoolExecutor(len(_APPLICATIONS))
-    futures = [pool.submit(run, *item) for item in enumerate(_APPLICATIONS)]
+    pool = ThreadPoolExecutor(len(applications))
+    futures = [pool.submit(run, *item) for item in enumerate(applications)]
     try:
         yield count_work
     finally:

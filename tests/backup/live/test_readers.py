@@ -103,8 +103,8 @@ def test_the_copy_does_not_overtake_the_directory_it_is_compared_with(
     assert inspect_db(command.split()) == (3 if is_salvage else 0)
     assert not re.search("left out|newer backup", "".join(capsys.readouterr()))
     if is_salvage:
-        saved = "".join(it.read_text() for it in shop.root.glob("saved/**/*.ndjson"))
-        assert len(re.findall(r'"\d+-x*"', saved)) == sent
+        saved = (shop.root / "saved/orders-0.jsonl").read_text()
+        assert len(saved.splitlines()) == sent
 
 
 def test_no_command_replaces_the_copy(shop):

@@ -48,7 +48,6 @@ from cursus.backup.staging import describe_os_error, retry_lost_cuts
 from cursus.evidence.live_copy import BACKUP, CURRENT, STATE
 from cursus.findings import FormatError
 from cursus.formats.metadata import manifest
-from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.room import DISK_FULL_ERRNOS
@@ -210,7 +209,7 @@ class _Update:
         stamp = take_stamp(entry.status)
         mode = restrict_mode(stamp.mode, entry.file.descriptor, self._spare.group)
         grown = old if old and kind in _GROWING_KINDS and self._has_grown(entry, old) else None
-        size = _measure_file(entry, kind, grown.size if grown else 0)
+        size = _measure_index(entry) if kind is FileKind.SEGMENT_INDEX else stamp.size
         if grown and size == grown.size:
             self._spare.extend(path, self._current, grown, (), mode, stamp.mtime_ns)
             return CopiedFile(stamp, size, mode, grown.digest, grown.origin)
@@ -289,23 +288,12 @@ class _Update:
             self._confirmed_at = time.monotonic()
 
 
-def _measure_file(entry: SourceFile, kind: FileKind, known: int) -> int:
-    """Return how many bytes to copy. The first ``known`` ones have been copied before.
-
-    The copy omits what the broker will overwrite or cut off, so that its files only grow.
-    """
-    file, size = entry.file, entry.status.size
-    if kind is FileKind.AGGREGATE_SNAPSHOTS:  # a torn tail stays until the partition is first used
-        headers = iter_snapshot_headers(
-            lambda count, at: file.pread(count, known + at), size - known
-        )
-        return known + max((start + length for *_, start, length in headers), default=0)
-    if kind is not FileKind.SEGMENT_INDEX:
-        return size
+def _measure_index(entry: SourceFile) -> int:
+    """Return the length of the entries of the cut. Without the rest, the copy only grows."""
 
     def is_beyond_cut(start: int) -> bool:
-        data = file.pread(ENTRY_BYTES, start)
+        data = entry.file.pread(ENTRY_BYTES, start)
         return not any(data) or int.from_bytes(data[ENTRY_BYTES // 2 :]) >= (entry.log_bytes or 0)
 
-    starts = range(0, size - ENTRY_BYTES + 1, ENTRY_BYTES)
+    starts = range(0, entry.status.size - ENTRY_BYTES + 1, ENTRY_BYTES)
     return ENTRY_BYTES * bisect_left(starts, True, key=is_beyond_cut)

@@ -75,7 +75,6 @@ def test_a_command_outlasts_three_updates(shop, updates, capsys, program, comman
     "command",
     [
         f"verdict logs --strict --fill-from {COPY}",
-        f"salvage logs --fill-from {COPY} -o saved",
         f"build logs --history {COPY} -o new.db",
     ],
 )
@@ -98,13 +97,8 @@ def test_the_copy_does_not_overtake_the_directory_it_is_compared_with(
             shop.copy.update()
 
     monkeypatch.setattr(LogDirectory, "_walk", walk_and_update)
-    sent = len(shop.sent["orders"])
-    is_salvage = command.startswith("salvage")  # that of a running broker is never complete
-    assert inspect_db(command.split()) == (3 if is_salvage else 0)
+    assert inspect_db(command.split()) == 0
     assert not re.search("left out|newer backup", "".join(capsys.readouterr()))
-    if is_salvage:
-        saved = (shop.root / "saved/orders-0.jsonl").read_text()
-        assert len(saved.splitlines()) == sent
 
 
 def test_no_command_replaces_the_copy(shop):

@@ -211,7 +211,7 @@ def test_compaction_does_not_bring_a_changed_record_into_the_copy(shop, has_chec
 
 
 def test_the_copy_follows_compaction_of_a_segment_that_has_grown_since(shop):
-    shop.send("prices", 1, key="tea")
+    shop.send("prices", 2, key="tea")
     shop.copy.update()
     shop.send("prices", 2)
     shop.send("prices", 14, key="tea")
@@ -219,7 +219,7 @@ def test_the_copy_follows_compaction_of_a_segment_that_has_grown_since(shop):
         shop.start(**COMPACTING)
         wait_for(lambda: len(shop.list_logs("prices")) <= 3)
     shop.copy.update()
-    latest = {*shop.sent["prices"][1:3], shop.sent["prices"][-1]}
+    latest = {*shop.sent["prices"][2:4], shop.sent["prices"][-1]}
     assert latest <= set(shop.restore("prices")) < set(shop.sent["prices"])
 
 

@@ -8,21 +8,24 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from campaigns.commands import format_command
+from campaigns.server import live_copy
 from campaigns.server.failed_fsync import TARGETS, check_clean_state, take_state_after_failure
-from campaigns.server.guest import boot_guest
+from campaigns.server.guest import Guest, boot_guest
 from campaigns.server.image import BUILD, build_root_disk, run_on_host
 from campaigns.server.mounts import MAKE_FILE_SYSTEM, enter_mount_namespace
 from campaigns.server.operation import STAGES
-from campaigns.server.sampling import count_activity, take_states
+from campaigns.server.sampling import count_activity, create_disk, take_states
 from campaigns.server.states import REFUSED, check_state, find_unwritten_tails
 
-PARTS = ("fsync", "systemd", *MAKE_FILE_SYSTEM)
+PARTS = ("fsync", "systemd", "live", *MAKE_FILE_SYSTEM)
+#: The part `live` takes one power cut for so many of the other parts.
+_STATES_PER_LIVE_CUT = 10
 _KEPT_FAILURES = 5
 _STARTED = time.monotonic()
 
@@ -35,9 +38,38 @@ def show_progress(text: str) -> None:
 def run_stages(work: Path, root_disk: Path) -> None:
     show_progress("systemd: boot the guest")
     with boot_guest(work, root_disk) as guest:
-        for stage in STAGES:
-            show_progress(f"systemd: {stage.__name__.replace('_', ' ')}")
-            stage(guest)
+        _pass_stages("systemd", guest, STAGES)
+
+
+def _pass_stages(part: str, guest: Guest, stages: Iterable[Callable[[Guest], None]]) -> None:
+    for stage in stages:
+        show_progress(f"{part}: {stage.__name__.replace('_', ' ')}")
+        stage(guest)
+
+
+def run_live_copy(work: Path, root_disk: Path, count: int) -> None:
+    show_progress("live: boot the guest")
+    system = work / "system.img"
+    run_on_host("cp", "--sparse=always", root_disk, system)
+    data, blank = (create_disk(work / name, "ext4") for name in ("data.img", "blank.img"))
+    second = create_disk(work / "second.img", "ext4", gib=4)  # the guide asks for twice the room
+    with boot_guest(work, system, data, second, keeps_root=True) as guest:
+        _pass_stages("live", guest, live_copy.STAGES)
+        show_progress(f"live: cut the power at least {count} times")
+        cuts = live_copy.cut_the_power(guest, count)
+    states, inside = [it.state for it in cuts], sum(it.is_inside_update for it in cuts)
+    show_progress(f"live: {inside} of {len(cuts)} cuts are inside an update")
+    show_progress(f"live: they have left {len({it.began for it in cuts})} different copies")
+    activity = count_activity(states)
+    del activity["states inside a compaction"]  # no backup has those files
+    _show_counts("live: between the first state and the last", activity)
+    check_states("live", states, live_copy.check_copy)
+    show_progress("live: boot with a blank disk, and restore the copy")
+    (work / "console.log").rename(work / "first-console.log")
+    with boot_guest(work, system, blank, second, days_ahead=2) as guest:
+        live_copy.restore_the_copy(guest, cuts[-1])
+    assert all(activity.values()), "the states lack a kind of activity; take more of them"
+    assert 2 * inside >= len(cuts), "too few cuts are inside an update"
 
 
 def run_power_cuts(work: Path, root_disk: Path, file_system: str, count: int) -> None:
@@ -93,6 +125,8 @@ def run_part(part: str, root_disk: Path | None, states: int) -> bool:
                 run_failed_syncs(Path(work))
             elif part == "systemd":
                 run_stages(Path(work), root_disk)
+            elif part == "live":
+                run_live_copy(Path(work), root_disk, max(states // _STATES_PER_LIVE_CUT, 2))
             else:
                 run_power_cuts(Path(work), root_disk, part, states)
         except Exception:
@@ -107,12 +141,14 @@ def run_part(part: str, root_disk: Path | None, states: int) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser("python -m campaigns.server", description=__doc__)
     parser.add_argument("parts", nargs="*", default=PARTS, help=f"some of {', '.join(PARTS)}")
-    parser.add_argument("--states", type=int, default=200, help="their number for each file system")
+    parser.add_argument(
+        "--states", type=int, default=200, help="for each file system; a tenth for live"
+    )
     parser.add_argument("--state", type=Path, help="only check this kept state, without a guest")
     options = parser.parse_args()
     if options.state:
-        check = check_clean_state if options.parts == ["fsync"] else check_state
-        print(check(options.state))
+        checks = {("fsync",): check_clean_state, ("live",): live_copy.check_copy}
+        print(checks.get(tuple(options.parts), check_state)(options.state))
         return 0
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"there is no part {min(unknown)}; choose from {', '.join(PARTS)}")

@@ -23,7 +23,7 @@ from campaigns.server.image import DEBIAN
 # These addresses and paths are inside the guest.
 BROKER = "127.0.0.1:9000"
 LOG_DIR = "/var/lib/cursus"
-DATA_DEVICE = "/dev/vdb"
+DATA_DEVICE, SECOND_DEVICE = "/dev/vdb", "/dev/vdc"
 LEDGER_PORT = "/dev/ttyS2"
 PYTHON = "/opt/cursus/bin/python"
 TIMEOUT_SECONDS = 900
@@ -33,6 +33,8 @@ TIMEOUT_SECONDS = 900
 class Guest:
     folder: Path
     pid: int
+    #: The images of the data disks on the host.
+    disks: tuple[Path, ...]
 
     def run(self, *commands: str, allowed: tuple[int, ...] = (0,)) -> str:
         """Run commands as root until one fails, and return their output."""
@@ -86,23 +88,29 @@ class Guest:
 
 
 @contextmanager
-def boot_guest(folder: Path, root_disk: Path, data_disk: Path | None = None) -> Iterator[Guest]:
-    """Yield a guest that accepts commands. Its changes to ``root_disk`` are discarded."""
+def boot_guest(
+    folder: Path, root_disk: Path, *data_disks: Path, keeps_root: bool = False, days_ahead: int = 1
+) -> Iterator[Guest]:
+    """Yield a guest that accepts commands. Only with ``keeps_root`` does it change ``root_disk``.
+
+    A second boot needs more ``days_ahead``, or its clock would go back.
+    """
     console = folder / "console.log"
     console.write_bytes(b"")
     options = [
         "-accel tcg,tb-size=1024 -cpu Westmere -m 2048 -device virtio-rng-pci",
         "-nodefaults -display none -nic none -no-reboot",
         # At noon, the timer starts no backup of its own.
-        f"-rtc base={date.today() + timedelta(days=1)}T12:00:00",
+        f"-rtc base={date.today() + timedelta(days=days_ahead)}T12:00:00",
         # Without random addresses, qemu can reuse the code that it has translated.
         "-append 'root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps'",
         "-serial file:console.log -serial unix:agent,server=on,wait=off -serial file:ledger",
     ]
     words = ["qemu-system-x86_64", *shlex.split(" ".join(options))]
     words += ["-kernel", str(DEBIAN / "vmlinuz"), "-initrd", str(DEBIAN / "initrd.img")]
-    words += ["-drive", f"file={root_disk},format=raw,if=virtio,snapshot=on"]
-    if data_disk:
+    root_mode = "cache=unsafe" if keeps_root else "snapshot=on"
+    words += ["-drive", f"file={root_disk},format=raw,if=virtio,{root_mode}"]
+    for data_disk in data_disks:
         # A copy reads the host's page cache, so flushing that would change no state. The limit
         # makes the disk as slow as the emulated processor, so that more states are inside an fsync.
         words += ["-drive", f"file={data_disk},format=raw,if=virtio,cache=unsafe,iops_wr=50"]
@@ -112,7 +120,7 @@ def boot_guest(folder: Path, root_disk: Path, data_disk: Path | None = None) -> 
             assert qemu.poll() is None, "qemu has ended"
             return b"@@READY" in console.read_bytes()
 
-        guest = Guest(folder, qemu.pid)
+        guest = Guest(folder, qemu.pid, data_disks)
         try:
             wait_for(is_ready, TIMEOUT_SECONDS)
             try:

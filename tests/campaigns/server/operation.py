@@ -8,7 +8,8 @@ The stages build on each other, in the order of :data:`STAGES`.
 4. The command in the service's log runs in a repair shell, and so do the steps that it prints. The
    broker must then serve all that it had acknowledged, with the original payload.
 5. Root begins a new series, and the next night must be good.
-6. restic copies each night, omits what killed runs have left, and forgets an old snapshot.
+6. restic copies each night, omits a live copy and what killed runs have left, and forgets an old
+   snapshot.
 7. The log directory and its backups are lost, and are then restored.
 
 After each backup, the broker must export its result from inside the unit's sandbox. The folder of
@@ -26,7 +27,7 @@ from campaigns.server.guest import BROKER, LOG_DIR, PYTHON, TIMEOUT_SECONDS, Gue
 from campaigns.server.states import list_loss_codes
 from cursus import layout
 
-_BACKUPS = "/var/backups/cursus"
+BACKUPS = "/var/backups/cursus"
 _LOG_IN = "set -a; HOME=/root; . /etc/cursus-copy.env"
 _REPAIR = "Repair the log directory"
 _FAILURES = "Learn of a failed backup"
@@ -37,7 +38,7 @@ def start_the_broker(guest: Guest) -> None:
     setting = re.sub(r"\d+", "1", guide.find_span("Nightly backups", "KEEP_BACKUPS="))
     override = "/etc/systemd/system/cursus-backup.service.d/override.conf"
     guest.append_text(override, f"[Service]\n{setting}")
-    guest.run("mkdir -p /srv/large/backups", f"ln -s /srv/large/backups {_BACKUPS}")
+    guest.run("mkdir -p /srv/large/backups", f"ln -s /srv/large/backups {BACKUPS}")
     guest.install_units()
     guest.run("systemctl is-active cursus-backup.timer")
 
@@ -70,7 +71,7 @@ def fail_after_a_changed_byte(guest: Guest) -> None:
     guest.run(guide.find_span(_FAILURES, "is-failed"))
     kept, new = _list_backups(guest)
     assert (kept, new.partition(".")[2]) == (good, "suspect"), f"the backups are {kept} and {new}"
-    _require_result(guest, "suspect")
+    require_result(guest, "suspect")
 
 
 def repair_the_log_directory(guest: Guest) -> None:
@@ -99,8 +100,8 @@ def repair_the_log_directory(guest: Guest) -> None:
 def begin_a_new_series(guest: Guest) -> None:
     old = _list_backups(guest)
     guest.run(*guide.find_block("Begin a new series", "--new-series"))
-    assert _list_backups(guest, f"{_BACKUPS}/series-*") == old, "the old backups are not set aside"
-    _require_result(guest, "good")
+    assert _list_backups(guest, f"{BACKUPS}/series-*") == old, "the old backups are not set aside"
+    require_result(guest, "good")
 
 
 def pass_another_night(guest: Guest) -> None:
@@ -120,7 +121,7 @@ def copy_the_backups(guest: Guest) -> None:
 def forget_an_old_snapshot(guest: Guest) -> None:
     """The unit makes the old snapshot itself, so that it has the path that restic sees there."""
     before = {it["id"] for it in _list_snapshots(guest)}
-    leftovers = f"{_BACKUPS}/.cursus-backup-killed {_BACKUPS}/being-deleted"
+    leftovers = f"{BACKUPS}/.cursus-backup-killed {BACKUPS}/being-deleted {BACKUPS}/live"
     guest.run("systemctl stop cursus-backup.timer")  # the jump of the clock would start a night
     guest.run(f"mkdir {leftovers}", "date -s '30 days ago'")
     guest.run("systemctl start cursus-copy.service", "date -s '30 days'")
@@ -129,12 +130,12 @@ def forget_an_old_snapshot(guest: Guest) -> None:
     assert len(snapshots) == len(before) + 1, f"the repository has {snapshots}"
     assert before < {it["id"] for it in snapshots}, "a recent snapshot was forgotten"
     listing = guest.run(_LOG_IN, "restic ls latest /")
-    assert not re.search("killed|being-deleted", listing), f"the snapshot has {listing}"
+    assert not re.search("killed|being-deleted|/live", listing), f"the snapshot has {listing}"
 
 
 def restore_from_the_copy(guest: Guest) -> None:
     (name,) = _list_backups(guest)
-    guest.run("systemctl stop cursus", f"find {LOG_DIR} {_BACKUPS}/ -mindepth 1 -delete")
+    guest.run("systemctl stop cursus", f"find {LOG_DIR} {BACKUPS}/ -mindepth 1 -delete")
     variables = (
         f"export HOME=/root PATH=/opt/cursus/bin:$PATH snapshot=latest name={name} work=/srv/work"
     )
@@ -170,10 +171,10 @@ def _pass_night(guest: Guest) -> None:
     assert len(after) == 1, f"KEEP_BACKUPS=1 has left {after}"
     assert after != before, "the night has made no backup"
     assert after[0].endswith("Z"), f"the night has made {after}"
-    _require_result(guest, "good")
+    require_result(guest, "good")
 
 
-def _list_backups(guest: Guest, folder: str = _BACKUPS) -> list[str]:
+def _list_backups(guest: Guest, folder: str = BACKUPS) -> list[str]:
     return re.findall(r"(?m)^[\d-]+T\d+Z.*", guest.run(f"ls {folder}"))
 
 
@@ -181,8 +182,8 @@ def _list_snapshots(guest: Guest) -> list[dict]:
     return json.loads(guest.run(_LOG_IN, "restic snapshots --json"))
 
 
-def _require_result(guest: Guest, result: str) -> None:
-    record = json.loads(guest.run(f"cat {_BACKUPS}/last-run.json"))
+def require_result(guest: Guest, result: str) -> None:
+    record = json.loads(guest.run(f"cat {BACKUPS}/last-run.json"))
     assert record["result"] == result, f"the last run is recorded as {record}"
     # The broker reads that record at intervals, from inside its sandbox.
     expected = [

@@ -31,7 +31,7 @@ from campaigns.server.states import read_ledger, save_state
 #: The ledger sets the pace, so that the states span several compactions on a slow host too.
 _LINES_PER_STATE = 15
 #: Added to the shipped configuration, so that minutes of load have rolls, retention and compaction.
-_SETTINGS = """
+BUSY_SETTINGS = """
 log_segment_bytes: 262144
 log_retention_check_interval_ms: 3000
 log_compaction_check_interval_ms: 2000
@@ -39,15 +39,19 @@ log_min_cleanable_dirty_ratio: 0.1
 """
 
 
+def create_disk(image: Path, file_system: str, gib: int = 2) -> Path:
+    run_on_host("truncate", f"--size={gib}G", image)  # the shipped configuration keeps 1 GiB free
+    run_on_host(*MAKE_FILE_SYSTEM[file_system].split(), image)
+    return image
+
+
 def take_states(work: Path, root_disk: Path, file_system: str, count: int) -> list[Path]:
     """Return ``count`` states below ``work``, of which no two have the same files."""
-    disk = work / "data.img"
-    run_on_host("truncate", "--size=2G", disk)  # the shipped configuration keeps 1 GiB free
-    run_on_host(*MAKE_FILE_SYSTEM[file_system].split(), disk)
+    disk = create_disk(work / "data.img", file_system)
     states: dict[bytes, Path] = {}
     with boot_guest(work, root_disk, disk) as guest:
         guest.run(f"mount --mkdir -t {file_system} {DATA_DEVICE} {LOG_DIR}")
-        guest.install_units(_SETTINGS)
+        guest.install_units(BUSY_SETTINGS)
         _start_load(guest)
         for number in range(3 * count):
             _wait_for_lines(guest, 1 + number * _LINES_PER_STATE)

@@ -76,9 +76,9 @@ test-full: next-datasette lint
 	@$(PYTEST) --full-size $(TESTS)
 
 # Lets a real fsync fail on loop devices. Then boots Debian in qemu, follows deploy/README.md under
-# systemd, and checks 200 power cuts each on ext4 and XFS. It needs root
-# on Debian 12 (x86-64), but no KVM. The parts are fsync, systemd, ext4 and xfs: PARTS="fsync xfs" runs
-# only these, and STATES=1000 takes more power cuts.
+# systemd, restores a live copy after 20 power cuts, and checks 200 power cuts each on ext4 and XFS.
+# It needs root on Debian 12 (x86-64), but no KVM. The parts are fsync, systemd, live, ext4 and xfs:
+# PARTS="fsync xfs" runs only these, and STATES=1000 takes more power cuts (a tenth of them in live).
 test-server: setup test-kubernetes
 	@{ command -v qemu-system-x86_64 && command -v mmdebstrap && command -v mkfs.ext4 && \
 		command -v mkfs.xfs; } >/dev/null || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \

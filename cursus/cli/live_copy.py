@@ -22,7 +22,6 @@ from cursus.evidence.live_copy import read_update_time
 from cursus.formats import timestamps
 from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
-from cursus.host.room import shares_free_space
 
 _PASSING: Final = (BrokerNotReadyError, CopyInUseError)
 #: After such an error, the next attempt comes after at most this many seconds.
@@ -96,6 +95,6 @@ def _list_warnings(copy: LiveCopy) -> Iterator[str]:
     with suppress(OSError):
         if volatile_disk := archive_warning(path, copy.log_dir, "copied files"):
             yield f"warning: {volatile_disk}. Choose a persistent disk"
-        elif shares_free_space(path, copy.log_dir):
+        elif os.stat(path).st_dev == os.stat(copy.log_dir).st_dev:
             yield f"warning: {path} is on the broker's disk, and would be lost with it"
     yield from (f"warning: {text}" for text in copy.attributes.warnings(path))

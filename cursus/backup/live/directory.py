@@ -1,4 +1,4 @@
-"""Check and lock the directory of a live copy, choose the side to update, and switch the link.
+"""Check and lock the directory of a live copy, remember damage, and switch the link.
 
 All methods can raise ``OSError`` and :class:`BackupError`.
 """
@@ -47,7 +47,10 @@ class CopyDirectory:
     def lock(self) -> Iterator[tuple[Path | None, Path]]:
         """Lock and check the directory. Yield the current side, if there is one, and the spare."""
         if not self.path.is_dir():
-            raise BackupError(f"{self.path} is not a directory. Mount its disk, or create it")
+            raise BackupError(
+                f"{self.path} is not a directory. Mount its disk. Create the directory only for a "
+                "new copy, and only after that"
+            )
         with wait_for_lock(self.path):
             current = self._check()
             # A killed update may have left its switch of the link in memory.

@@ -63,8 +63,8 @@ def test_wrong_options_are_refused(options, message):
 def test_a_wrong_directory_stays_as_it_is(shop):
     shop.run("mkdir -p full/a/backup logs/inside; touch full/a/backup/mine; ln -s missing link")
     for path, message in (
-        ("missing", "Mount its disk, or create it"),
-        ("link", "Mount its disk, or create it"),
+        ("missing", "is not a directory. Mount its disk"),
+        ("link", "is not a directory. Mount its disk"),
         ("full", "is neither empty nor a live copy"),
         ("logs/inside", "is inside the log directory"),
     ):

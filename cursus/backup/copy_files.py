@@ -35,7 +35,7 @@ _CHUNK_BYTES: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
 _REPORT_SECONDS: Final = 0.1
-_KEEP_ALIVE_SECONDS: Final = 1
+KEEP_ALIVE_SECONDS: Final = 1
 
 #: Called with the number of bytes that were copied, and the number of all bytes.
 Progress = Callable[[int, int], None]
@@ -177,7 +177,7 @@ class Copier:
             nonlocal reported_at, confirmed_at
             progress(sum(self._bytes_by_worker), self._source.size)
             reported_at = time.monotonic()
-            if reported_at - confirmed_at > _KEEP_ALIVE_SECONDS:
+            if reported_at - confirmed_at > KEEP_ALIVE_SECONDS:
                 self._source.confirm(copied=())
                 confirmed_at = time.monotonic()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -16,7 +17,7 @@ import msgspec
 
 from cursus import layout
 from cursus.backup.channel import CutListing
-from cursus.backup.copy_files import BackupError
+from cursus.backup.copy_files import KEEP_ALIVE_SECONDS, BackupError
 from cursus.backup.sources import (
     BrokerNotReadyError,
     RunningBrokerSource,
@@ -33,6 +34,7 @@ class UpdateSource(RunningBrokerSource):
 
     def __init__(self, connection: socket.socket) -> None:
         super().__init__(connection, lock=None)
+        self._confirmed_at = time.monotonic()
         if (file := self._listing_file) is None:
             raise BackupError("the broker has sent an unexpected response")
         with file:
@@ -48,6 +50,13 @@ class UpdateSource(RunningBrokerSource):
                     f"{path} is a link or a special file, which no backup can have. Remove it "
                     "from the log directory, or put the real file in its place"
                 )
+
+    def keep_alive(self) -> None:
+        """Keep the broker from giving up the cut during a long file, unless the cut has ended."""
+        is_due = time.monotonic() - self._confirmed_at > KEEP_ALIVE_SECONDS
+        if is_due and self._connection.fileno() >= 0:
+            self.confirm(copied=())
+            self._confirmed_at = time.monotonic()
 
     def skip(self, paths: Iterable[str]) -> None:
         """Tell the broker not to pass these files."""

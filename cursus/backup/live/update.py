@@ -16,7 +16,6 @@ So each byte is taken from the broker only once, and later damage to it does not
 from __future__ import annotations
 
 import hashlib
-import math
 import os
 import secrets
 import stat
@@ -63,7 +62,6 @@ _GROWING_KINDS: Final = layout.APPENDED_KINDS | {
     FileKind.AGGREGATE_INDEX,
     FileKind.AGGREGATE_KEYS,
 }
-_KEEP_ALIVE_SECONDS: Final = 1
 
 
 class LiveCopy:
@@ -115,7 +113,6 @@ class _Update:
         #: The staged files that do not continue their old copies.
         self._replaced: dict[str, Path] = {}
         self._origin = secrets.randbits(48)
-        self._confirmed_at = time.monotonic()
         self._new_bytes = 0
 
     def run(self) -> int:
@@ -134,7 +131,6 @@ class _Update:
                 self._prepare_spare()
                 stack.callback(self._spare.discard_incoming)
                 self._copy_changed_files(manifest_entry)
-            self._confirmed_at = math.inf  # the cut has ended
             judge.check_replaced(self._current, self._replaced)
             self._copy_unchanged_files()
             missing_logs = sorted(source.facts.missing_logs)
@@ -155,8 +151,9 @@ class _Update:
         reserve = Reserve(copy.log_dir, str(self._side), source.min_free_bytes)
 
         def before_write() -> None:
+            # A reference to ``self`` would keep each update in memory until a full collection.
             reserve.require()
-            self._keep_alive()
+            source.keep_alive()
 
         self._spare = spare = Spare(self._side, copy.disk, copy.attributes, before_write)
         top_mode = DIRECTORY_MODE & stat.S_IMODE(os.stat(copy.log_dir).st_mode)
@@ -278,14 +275,8 @@ class _Update:
 
     def _read(self, entry: SourceFile, start: int, end: int) -> Iterator[bytes]:
         for _, data in read_entry(entry, start, end):
-            self._keep_alive()
+            self._source.keep_alive()
             yield data
-
-    def _keep_alive(self) -> None:
-        """Keep the broker from giving up the cut during a long file."""
-        if time.monotonic() - self._confirmed_at > _KEEP_ALIVE_SECONDS:
-            self._source.confirm(copied=())
-            self._confirmed_at = time.monotonic()
 
 
 def _measure_index(entry: SourceFile) -> int:

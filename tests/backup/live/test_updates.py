@@ -1,6 +1,7 @@
 """The writes of an update: their order, their size, their permissions, and their interruption."""
 
 import errno
+import gc
 import os
 import stat
 from contextlib import ExitStack
@@ -11,7 +12,8 @@ from support.sync_watch import SyncWatch
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError
-from cursus.backup.live.source import open_update_source
+from cursus.backup.live import source as source_module
+from cursus.backup.live.source import UpdateSource, open_update_source
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.sources import BrokerNotReadyError, open_source
 from cursus.client.sync import Client
@@ -76,6 +78,28 @@ def test_an_update_can_end_at_any_write(shop, error, is_first):
     for _ in range(2):
         assert shop.restore() == shop.sent["orders"]
         observe(shop, lambda _: None).update()
+
+
+@pytest.mark.slow
+def test_an_update_leaves_no_garbage_and_no_descriptor(shop):
+    gc.collect()
+    gc.disable()
+    try:
+        descriptors = os.listdir("/proc/self/fd")
+        shop.copy.update()
+        assert os.listdir("/proc/self/fd") == descriptors
+        assert not any(isinstance(it, UpdateSource) for it in gc.get_objects())
+    finally:
+        gc.enable()
+
+
+@pytest.mark.slow
+def test_a_long_update_keeps_its_cut_alive(shop, monkeypatch):
+    monkeypatch.setattr(source_module, "KEEP_ALIVE_SECONDS", -1)
+    shop.run("rm -r live/a")  # so it also writes after the cut has ended
+    shop.send("orders", 6)
+    shop.copy.update()
+    assert shop.restore() == shop.sent["orders"]
 
 
 @pytest.mark.slow

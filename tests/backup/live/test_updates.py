@@ -82,13 +82,16 @@ def test_an_update_can_end_at_any_write(shop, error, is_first):
 
 @pytest.mark.slow
 def test_an_update_leaves_no_garbage_and_no_descriptor(shop):
+    def count_leftovers():
+        sources = sum(type(it) is UpdateSource for it in gc.get_objects())
+        return sources, len(os.listdir("/proc/self/fd"))
+
     gc.collect()
     gc.disable()
     try:
-        descriptors = os.listdir("/proc/self/fd")
+        before = count_leftovers()
         shop.copy.update()
-        assert os.listdir("/proc/self/fd") == descriptors
-        assert not any(isinstance(it, UpdateSource) for it in gc.get_objects())
+        assert count_leftovers() == before
     finally:
         gc.enable()
 

@@ -53,6 +53,8 @@ SERIES = {
     "cursus_backup_last_good_timestamp_seconds": ("", "-90000x30", "-180000x30"),
     "cursus_backup_removed_topics": ("", "0x30", "1x30"),
     "cursus_backup_folder_readable": ("", "1x30", "0x30"),
+    "cursus_backup_live_copy_expected": ("", "1x30", "1x30"),
+    "cursus_backup_live_copy_timestamp_seconds": ("", "1+60x30", "1x30"),
     "cursus_tls_certificate_expiry_timestamp_seconds": ("", "2000000x30", "1000000x30"),
     "cursus_tls_certificate_lifetime_seconds": ("", "9000000x30", "9000000x30"),
 }

@@ -51,7 +51,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
 @pytest.mark.parametrize(
     ("target", "parts", "ending"),
     [
-        ("campaigns SEED=7", 23, "--campaign-seed 248625622"),
+        ("campaigns SEED=7", 24, "--campaign-seed 248625622"),
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
         ("incidents JOBS=4", 7, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
@@ -64,7 +64,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
         ("programs PROGRAMS=250 SEED=7", 1, "--programs 250 --seed 7)"),
         ("soak", 2, "soak.campaign --minutes 15)"),
         ("soak MINUTES=5", 1, "test_beside_a_broker.py -s --minutes 60 --minutes 5"),
-        ("busy", 1, "--verdicts 100 --nights 30 --others 20 --accidents 5)"),
+        ("busy", 2, "--restores 20 --readers 18)"),
         ("survive", 1, "test_tasks.py -s --full-size"),
     ],
 )

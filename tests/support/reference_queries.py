@@ -492,9 +492,13 @@ def _never_committed(directory: Directory) -> list[tuple[str, str, int, None, No
     for name, group in Replay(directory).groups.items():
         pattern, count = group.entry.topic, group.entry.count
         if "*" in pattern or "?" in pattern:
+            # A partition that has lost its log still has other files.
+            files = directory.log_dir.glob("*/partition_*")
+            matches = ((it, re.match(r"partition_(0|[1-9]\d*)[_.]", it.name)) for it in files)
+            with_files = {(it.parent.name, int(match[1])) for it, match in matches if match}
             read = [
                 (topic, partition)
-                for topic, partition in directory.logs()
+                for topic, partition in with_files
                 if fnmatchcase(topic, pattern) and topic != "__consumer_offsets"
             ]
         else:

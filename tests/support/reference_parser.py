@@ -112,9 +112,10 @@ class Segment:
             size = int.from_bytes(data[at : at + 4], "big")
             whole = at + 4 <= len(data) and 0 < size <= MAX_RECORD and at + 4 + size <= len(data)
             fields = decode(data[at + 4 : at + 4 + size]) if whole else None
-            if fields is not None and not resumed:
+            # Anywhere after damage, a frame that names another partition counts as damage too.
+            if fields is not None and self.damage:
                 ours = (fields["topic"].decode("latin-1"), fields["partition"])
-                older = last is not None and fields["offset"] <= last
+                older = not resumed and last is not None and fields["offset"] <= last
                 self.repeats_after_damage |= older and ours == (self.topic, self.partition)
                 if older or ours != (self.topic, self.partition):
                     fields = None

@@ -122,8 +122,9 @@ def test_queries_match_the_reference_implementation_after_random_damage(
     """The database and plain loops over the bytes give the same rows, whatever happened."""
     seeds = range(campaign_seed, campaign_seed + pytestconfig.getoption("--accidents"))
     # These have repeated frames after damage, an unknown field in the manifest, a moved copy,
-    # a producer ID that is not UTF-8, and a lost log under a group's topic pattern.
-    kept_seeds = (936_267_243, 936_267_305, 936_267_330, 399_602_050, 507_783_311)
+    # a producer ID that is not UTF-8, a lost log under a group's topic pattern, and a changed
+    # partition number long after other damage.
+    kept_seeds = (936_267_243, 936_267_305, 936_267_330, 399_602_050, 507_783_311, 507_783_429)
     for seed in list(dict.fromkeys([*seeds, *kept_seeds]))[part::PARTS]:
         dice = Random(seed)
         log_dir = tmp_path / f"{seed}" / "log_dir"

@@ -5,8 +5,9 @@ with Datasette 0.65 and 1.0. It changes only the pages of our databases, which a
 that were built with ``inspect-db build``.
 
 Start with ``hooks``, the functions that Datasette calls. ``routes`` maps each URL to one of the
-``views``, which chooses the document (:mod:`inspect_db.pages`) and the template. ``middleware`` and
-``permissions`` check requests, and ``server`` runs Datasette for ``inspect-db serve``.
+``views``, which chooses the document (:mod:`inspect_db.pages`) and the template, and draws the
+``charts``. ``middleware`` and ``permissions`` check requests, and ``server`` runs Datasette for
+``inspect-db serve``.
 
 The pages can show the content of records only if the metadata of Datasette contains the path of the
 log directory. The path can be set for all databases, or for one database::

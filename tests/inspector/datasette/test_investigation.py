@@ -20,7 +20,8 @@ from support.released_databases import released_database as released
 
 from cursus.formats.record import decode
 from inspect_db import load
-from inspect_db.datasette import filters, offset_chart, urls
+from inspect_db.datasette import filters, urls
+from inspect_db.datasette.charts import offset_chart
 from inspect_db.pages.consumers import offset_history
 from inspect_db.pages.records import record_list
 from inspect_db.schema import read_sql_script

@@ -26,7 +26,8 @@ from support.browse_help import Site, site
 
 from cursus.catalogue import FINDINGS
 from cursus.formats.record import Record, decode, encode_frame
-from inspect_db.datasette import partition_chart, responses, urls
+from inspect_db.datasette import responses, urls
+from inspect_db.datasette.charts import partition_chart
 from inspect_db.incident import verdict
 from inspect_db.pages.records.record_fields import fields_of
 from inspect_db.sql.catalogue import named_queries

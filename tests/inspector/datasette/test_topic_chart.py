@@ -17,8 +17,8 @@ from support.topic_epochs import World
 import inspect_db
 from cursus.console.terminal import format_duration
 from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
-from inspect_db.datasette import topic_chart
-from inspect_db.datasette.chart_axes import TOP
+from inspect_db.datasette.charts import topic_chart
+from inspect_db.datasette.charts.axes import TOP
 from inspect_db.pages.storage import topic_progress
 from inspect_db.sql.last_event import read_last_event
 

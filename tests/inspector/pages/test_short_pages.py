@@ -11,7 +11,7 @@ from support.browse_help import Site
 from support.topic_epochs import World
 
 import inspect_db
-from inspect_db.datasette.chart_axes import TimeAxis
+from inspect_db.datasette.charts.axes import TimeAxis
 from inspect_db.datasette.permissions import _required_tables
 from inspect_db.pages.consumers import missed_marks, missed_records
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from markupsafe import Markup
 
-from inspect_db.datasette.chart_axes import TimeAxis, to_datetime
+from inspect_db.datasette.charts.axes import TimeAxis, to_datetime
 from inspect_db.pages import JsonObject
 
 _HEIGHT: Final = 36

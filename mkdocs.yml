@@ -35,7 +35,7 @@ nav:
       - docs/installation.md
       - docs/getting-started.md
       - Which group lost its offsets?: docs/tutorial.md
-      - docs/shell.md
+      - docs/first-broker.md
       - docs/coming-from-kafka.md
   - How-to guides:
       - Investigate:

@@ -27,6 +27,7 @@ from cursus.evidence.gc_tuning import collect_rarely
 GROUPS: Final = (
     "scan",
     "index",
+    "build",
     "search",
     "storage",
     "pages",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import os
 import random
 import time
 import uuid
@@ -27,13 +28,16 @@ from cursus.formats.metadata import aggregate_files, checkpoints
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
-from cursus.formats.segment import control_record, offset_index
+from cursus.formats.segment import control_record, offset_index, record_checksums
 
 TOPIC: Final = "orders"
 PARTITIONS: Final = 4
 IDS: Final = 50
 RECORDS_OF_TRANSACTION: Final = 3
 EVENTS_OF_AGGREGATE: Final = 20
+#: Each partition gets so many records in a second, from this Unix time on.
+_RECORDS_OF_SECOND: Final = 250
+_FIRST_SECOND: Final = 1_790_000_000
 _PRODUCER: Final = b"949db08873ce4463"
 _TEXT: Final = random.Random(1).randbytes(2048).hex().encode()
 
@@ -45,6 +49,10 @@ class _Partition:
         self.folder, self.number = folder, number
         self.end = self._size = self._indexed = 0
         self._log = files.enter_context((folder / layout.segment_log(number, 0)).open("wb"))
+        checksums = folder / layout.segment_checksums(number, 0)
+        self._checksums = files.enter_context(checksums.open("wb"))
+        self._crc = 0
+        self._frames_of_second: list[bytes] = []
         self._encoder = FrameEncoder(folder.name.encode(), number)
         self._entries: list[tuple[int, int]] = []
         self._last: dict[bytes, Record] = {}
@@ -58,6 +66,16 @@ class _Partition:
             self._last[record.producer_id] = record
             self._size += len(frame)
             self.end += 1
+            self._frames_of_second.append(frame)
+            if len(self._frames_of_second) == _RECORDS_OF_SECOND:
+                self.write_checksums()
+
+    def write_checksums(self) -> None:
+        frames, self._frames_of_second = self._frames_of_second, []
+        first = self.end - len(frames)
+        second = _FIRST_SECOND + first // _RECORDS_OF_SECOND
+        slots, self._crc = record_checksums.encode(frames, first, self._crc, second)
+        self._checksums.write(slots)
 
     def write_checkpoints(self) -> None:
         producers = {
@@ -85,8 +103,9 @@ def _topic(
     with ExitStack() as files:
         partitions = [_Partition(log_dir / topic, number, files) for number in range(count)]
         yield partitions
-    for partition in partitions:
-        partition.write_checkpoints()
+        for partition in partitions:
+            partition.write_checksums()
+            partition.write_checkpoints()
 
 
 def _value(number: int, size: int) -> bytes:
@@ -228,8 +247,13 @@ def append_record(log_dir: Path) -> None:
     number = min(range(PARTITIONS), key=lambda at: logs[at].stat().st_size)
     checkpoint = log_dir / TOPIC / f"partition_{number}.hwm"
     end = checkpoints.decode_hwm(checkpoint.read_bytes())
+    frame = FrameEncoder(TOPIC.encode(), number).frame(Record(payload=b"new"), end)
     with logs[number].open("ab") as log:
-        log.write(FrameEncoder(TOPIC.encode(), number).frame(Record(payload=b"new"), end))
+        log.write(frame)
+    with (log_dir / TOPIC / layout.segment_checksums(number, 0)).open("r+b") as checksums:
+        checksums.seek(-record_checksums.SLOT.size, os.SEEK_END)
+        crc, second, _ = record_checksums.SLOT.unpack(checksums.read())
+        checksums.write(record_checksums.encode([frame], end, crc, second)[0])
     checkpoint.write_bytes(checkpoints.encode_hwm(end + 1))
 
 

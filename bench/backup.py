@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from bench import aged_data
 from bench.bad_day import _served
 from bench.harness import Benchmark, Figures, Goal, Scale, seconds
 from bench.index_data import Shape, make
@@ -81,12 +82,12 @@ def backup(scale: Scale) -> Figures:
 
 
 def night(scale: Scale) -> Figures:
-    """Measure the CPU time of a good night with ten million records, and with a tenth of them."""
+    """Measure the CPU time of a good backup run with ten million records, and with a million."""
     records = 1000 if scale.quick else 10_000_000
     figures: dict[str, float] = {}
     for prefix, count in (("tenth_", records // 10), ("", records)):
         with scale.place() as place:
-            make(place / "logs", Shape(count, 4, payload=100))
+            aged_data.KINDS["records"](place / "logs", count)
             (place / "series").mkdir()
             measure = partial(_measure_cpu_seconds, place)
             measure(_NIGHT)

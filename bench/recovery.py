@@ -3,8 +3,9 @@
     python -m bench recovery                a million records in four partitions
     python -m bench "tenfold recovery"      ten million records, once
     python -m bench "downtime records"      ``recover`` and ``replace`` of what a broker wrote; also
-                                            with events, partitions or transactions
-    python -m bench "tenfold downtime"      ten times the records and the events, once
+                                            with events, snapshots, partitions or transactions
+    python -m bench "tenfold downtime"      ten times the records, events and snapshots, and a mixed
+                                            store that checks the estimate of docs/performance.md
 
 The downtime is wall time. The other times are CPU times of all processes, and the broker that
 receives the restore is counted apart. All include the startup of Python.
@@ -39,6 +40,7 @@ _TOPIC: Final = "events"
 _WRITTEN: Final = {
     "records": 2_000_000,
     "events": 200_000,
+    "snapshots": 200_000,
     "partitions": 1_000_000,
     "transactions": 100_000,
 }
@@ -60,7 +62,7 @@ def benchmarks() -> list[Benchmark]:
             Benchmark(
                 f"tenfold downtime {kind}", partial(downtime, kind, 10 * _WRITTEN[kind], runs=1)
             )
-            for kind in ("records", "events")
+            for kind in ("records", "events", "snapshots")
         ),
         Benchmark("tenfold downtime mixed", partial(downtime, "mixed", 8_000_000, runs=1)),
     ]

@@ -48,15 +48,24 @@ async def _partitions(client: Client, count: int) -> None:
     await _put(client, [f"orders-{n:03}" for n in range(max(count // 10_000, 2))], 10, count)
 
 
+def _list_aggregates(events: int) -> list[str]:
+    return [f"account-{number}" for number in range(events // _EVENTS_OF_AGGREGATE)]
+
+
 async def _events(client: Client, count: int) -> None:
-    """Aggregates of twenty events in four partitions, each with a snapshot."""
+    """Aggregates of twenty events in four partitions."""
     await client.create_topic("accounts", 4, event_sourcing=True)
-    keys = [f"account-{number}" for number in range(count // _EVENTS_OF_AGGREGATE)]
+    keys = _list_aggregates(count)
     async with Producer(client) as producer:
         for number, (version, key) in enumerate(product(range(1, _EVENTS_OF_AGGREGATE + 1), keys)):
             extras = Extras("Paid", schema_version=1, aggregate_version=version)
             await producer.put("accounts", _value(number), key=key, extras=extras)
-    store = EventStore(client, "accounts")
+
+
+async def _snapshots(client: Client, count: int) -> None:
+    """The same events, and a snapshot for each aggregate."""
+    await _events(client, count)
+    store, keys = EventStore(client, "accounts"), _list_aggregates(count)
     await run_pipelined(lambda key: store.save_snapshot(key, _value(len(key)), version=1), keys)
 
 
@@ -78,6 +87,7 @@ async def _transactions(client: Client, count: int) -> None:
 KINDS: Final[dict[str, Callable[[Client, int], Awaitable[None]]]] = {
     "records": _records,
     "events": _events,
+    "snapshots": _snapshots,
     "partitions": _partitions,
     "transactions": _transactions,
 }

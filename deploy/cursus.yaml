@@ -4,7 +4,7 @@
 # The broker stores all data here. Do not share the directory with another program.
 log_dir: /var/lib/cursus
 
-# The folder of the nightly backups. The broker only reads it, so that alerts can cover them.
+# The directory of the nightly backups. The broker only reads it, so that alerts can cover them.
 backup_series_dir: /var/backups/cursus
 
 # Without this setting, all three ports are open on every interface.

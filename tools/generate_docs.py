@@ -238,12 +238,12 @@ ALERT_DETAILS = """\
 ### Alerts about missing and unread data
 
 `CursusDataMissing` fires for each topic in which the startup check found a loss, or a possible
-loss. It ends when the broker stops, and returns if the next start finds the loss again. The
+loss. It ends when the broker stops, and returns if the broker finds the loss again at startup. The
 [runbook](runbook.md) has the recovery steps.
 
-**The end of `CursusDataMissing` does not mean that the data is back.** A start can change the files
-that showed the loss, for example by creating a missing transaction journal. So save the warning
-that the broker logs at startup. A gap in a log is reported at every start, until a recovery or
+**The end of `CursusDataMissing` does not mean that the data is back.** At startup, the broker can
+change the files that showed the loss, for example by creating a missing transaction journal. So
+save the warning that it logs then. A gap in a log is reported at every startup, until a recovery or
 retention removes the gap. Retention never does so in an event topic, or in one that is only
 compacted. If you accept the loss, silence the alert for that topic.
 
@@ -254,10 +254,11 @@ files as a crash or as retention: records above the last high-watermark checkpoi
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
 with `--fill-from`.
 
-`CursusRecordChanged` fires when a start, a read or a compaction finds a record that does not match
-its checksum. It also fires when a read or a compaction meets an unreadable record: one with a wrong
-length or offset, one that cannot be decoded, or one whose file ends inside it. The broker logs each
-place once. A record that is damaged after it was read is usually found by the nightly backup. So is
+`CursusRecordChanged` fires when the broker finds a record that does not match its checksum, whether
+at startup, in a read or in a compaction. It also fires when a read or a compaction meets an
+unreadable record: one with a wrong length or offset, one that cannot be decoded, or one whose file
+ends inside it. The broker logs each place once.
+A record that is damaged after it was read is usually found by the nightly backup. So is
 a closed segment that was cut exactly between two records, because reads skip the missing ones.
 The alert ends when you [recover or keep the record](runbook.md#a-record-has-changed), or when
 retention removes it.
@@ -289,12 +290,12 @@ an alert until the next record.
 
 `CursusBackupFailed` and `CursusTopicRemoved` end with the next good run. `CursusBackupOverdue`
 fires after two days without a good backup. If there has never been one, the two days begin when
-Prometheus first sees this metric of the `instance`. A folder that does not exist counts as empty,
-and does not raise `CursusBackupFolderUnreadable`. A run cannot record its failure in a folder that
-is read-only or not mounted, so only `CursusBackupOverdue` reports that.
+Prometheus first sees this metric of the `instance`. A directory that does not exist counts as
+empty, and does not raise `CursusBackupFolderUnreadable`. A run cannot record its failure in a
+directory that is read-only or not mounted, so only `CursusBackupOverdue` reports that.
 
 **If your applications use short-lived topics, `CursusTopicRemoved` never ends**, because every
-night finds a deleted topic. The metric does not name the topics, so you cannot exempt only some. To
+run finds a deleted topic. The metric does not name the topics, so you cannot exempt only some. To
 silence the alert, delete its rule from your copy of `alerts.yml`. To silence it for one broker, add
 a matcher to the metric in that rule, as in `cursus_backup_removed_topics{instance!="jobs:9100"}`.
 The output of each good run still names the deleted topics.
@@ -302,8 +303,8 @@ The output of each good run still names the deleted topics.
 If you make backups without `--series`, remove `backup_series_dir`, or set the variable
 `BACKUP_SERIES_DIR` of a container to an empty value.
 
-The broker reads the folder every 10 seconds in a separate thread, so a hung share delays neither
-its start, its clients nor a scrape.
+The broker reads the directory every 10 seconds in a separate thread, so a hung share delays neither
+its startup, its clients nor a scrape.
 
 A shutdown does not wait for that thread either. But if a FUSE file system has accepted a request
 and never responds, Linux keeps the process until you end the file system's daemon. The broker has

@@ -140,5 +140,5 @@ def read_partition(given: Any) -> int:
 
 def _read_text(key: str, given: Any) -> str:
     if not isinstance(given, str):
-        raise argument_error(key, given, "a text")
+        raise argument_error(key, given, "a string")
     return given

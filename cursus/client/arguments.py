@@ -61,7 +61,7 @@ def read_address(address: Any) -> str:
             return text.strip()
         case [str(host), int(port)]:
             return f"[{host}]:{port}"
-    raise argument_error("address", address, 'one text such as "host:9000"')
+    raise argument_error("address", address, 'one string such as "host:9000"')
 
 
 def read_tls(tls: Any) -> Any:

@@ -31,7 +31,7 @@ def read_second(time: datetime | str) -> int:
         with suppress(ValueError):
             since_1970 = timestamps.parse_user_time(text) - timestamps.from_unix_ns(0)
             return max(since_1970 // timestamps.SECOND, 0)
-    expected = f"a datetime with a time zone, or a text like {timestamps.USER_TIME_EXAMPLE}"
+    expected = f"a datetime with a time zone, or a string like {timestamps.USER_TIME_EXAMPLE}"
     raise argument_error("time", text, expected)
 
 

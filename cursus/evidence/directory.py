@@ -261,7 +261,7 @@ class LogDirectory:
         """
         topic = self.location.topic
         if topic is not None and path.partition("/")[0] != topic:
-            raise OSError(errno.ENOENT, f"only the folder of topic {topic} was given")
+            raise OSError(errno.ENOENT, f"only the directory of topic {topic} was given")
         if path == (topic or ""):
             return self._fd
         if self._cached_directory is not None and self._cached_directory.path == path:

@@ -271,7 +271,7 @@ def explain_protected_path(path: str) -> str | None:
         if home == path or home.startswith(f"{path}/"):
             return (
                 f"{path} is, or contains, the home directory {home}, which is never emptied. "
-                "Stop the broker, move its files and topic folders to a new directory of its "
+                "Stop the broker, move its files and topic directories to a new directory of its "
                 "account, set log_dir to that directory, and run the command on it"
             )
     return None

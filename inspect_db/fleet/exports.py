@@ -134,7 +134,7 @@ def prepare(folder: str) -> None:
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)  # exports contain the data of brokers
     if _list_names(folder) and not _is_export_directory(folder):
-        raise Failure(f"{folder} is not a folder of exports; name a new or empty folder")
+        raise Failure(f"{folder} is not a directory of exports; name a new or empty directory")
     os.makedirs(os.path.join(folder, _MARKER_DIRECTORY), exist_ok=True)
 
 

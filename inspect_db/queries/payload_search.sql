@@ -1,5 +1,5 @@
 -- title: Text in payloads
--- question: Which records contain a given text?
+-- question: Which records contain a given string?
 -- occasion: damage and backups
 -- how to read: The search is case-sensitive. In a payload that is text, it also finds characters
 --   that JSON has escaped. Consumers receive only records whose `state` is `live`. A record is

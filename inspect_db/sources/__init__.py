@@ -105,7 +105,7 @@ def open_single_file(user_path: str) -> Iterator[Location]:
         candidate = _resolve_path(user_path, stack)
         if _is_archive(candidate.location.path):
             raise Failure(
-                f"{user_path} is an archive. Name one file in it, as in {user_path}/FOLDER/FILE. "
+                f"{user_path} is an archive. Name one file in it, as in {user_path}/DIR/FILE. "
                 "`inspect-db inventory` lists the files"
             )
         yield candidate.location if candidate.archive else Location(user_path, user_path)

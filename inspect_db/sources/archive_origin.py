@@ -99,4 +99,5 @@ def _find_concurrent_write(files: list[_WrittenFile], directory_mtime: int) -> s
     }
     if FileKind.HWM not in newer_by_kind or FileKind.SEGMENT_LOG not in newer_by_kind:
         return ""
-    return f"{newer_by_kind[FileKind.HWM]} was replaced after the archive had recorded its folder"
+    checkpoint = newer_by_kind[FileKind.HWM]
+    return f"{checkpoint} was replaced after the archive had recorded its directory"

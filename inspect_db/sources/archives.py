@@ -110,7 +110,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
             reason = extract.NO_SPACE
         elif error.errno == errno.EEXIST:  # members with the same name never cause this
             reason = (
-                "has names that the temporary folder cannot tell apart, such as Orders and "
+                "has names that the temporary directory cannot tell apart, such as Orders and "
                 "orders. Set TMPDIR to a case-sensitive volume"
             )
         else:

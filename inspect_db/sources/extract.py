@@ -300,7 +300,7 @@ class _TreeWriter:
         ]
 
 
-NO_SPACE: Final = "does not fit into the temporary folder. Set TMPDIR to a place with more space"
+NO_SPACE: Final = "does not fit into the temporary directory. Set TMPDIR to a place with more space"
 
 
 def _safe_relative_path(name: str) -> str:
@@ -309,7 +309,7 @@ def _safe_relative_path(name: str) -> str:
     if name.startswith("/") or ".." in parts or "\0" in name:
         raise Refused(f"contains a path that leads out of it: {_shorten(name)}. {_UNPACK_YOURSELF}")
     if len(parts) > MAX_DEPTH:
-        raise Refused(f"has more than {MAX_DEPTH} levels of folders, which is the limit")
+        raise Refused(f"has more than {MAX_DEPTH} levels of directories, which is the limit")
     return "/".join(parts)
 
 

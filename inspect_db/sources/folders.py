@@ -105,8 +105,8 @@ def _descend(directory: Candidate, detected: detect.Folder) -> Candidate | None:
     if detected.kind == "above" and len(detected.log_dirs) == 1:
         if not detected.searched_all:
             raise Failure(
-                f"{detected.path} has too many folders to search them all. If you mean the log "
-                f"directory {detected.log_dirs[0]}, name it"
+                f"{detected.path} has too many subdirectories to search them all. If you mean the "
+                f"log directory {detected.log_dirs[0]}, name it"
             )
         return _locate(directory, detected.log_dirs[0])
     # Is this directory itself an entry of the archive, or only the parent of some?

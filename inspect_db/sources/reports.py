@@ -69,7 +69,7 @@ class _ValidatedStruct(Struct, frozen=True, omit_defaults=True):
             if isinstance(value, int) and value >= 2**64:
                 raise ValueError("a number has more than 64 bits")
             if isinstance(value, str) and _SURROGATE.search(value):
-                raise ValueError("a text is not valid Unicode")
+                raise ValueError("a string is not valid Unicode")
 
 
 class Segment(_ValidatedStruct, frozen=True):

@@ -222,8 +222,9 @@ def notes_on_literals(
         ):
             blob = f"x'{name_bytes(value).hex()}'"
             yield (
-                "SQL has no escapes, so a text in this statement is not the value that we print "
-                f"like it. Write {blob if isinstance(value, bytes) else f'cast({blob} as text)'}"
+                "SQL has no escapes, so a string literal in this statement does not match the "
+                "value that is printed the same way. "
+                f"Write {blob if isinstance(value, bytes) else f'cast({blob} as text)'}"
             )
 
 

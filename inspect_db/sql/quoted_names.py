@@ -65,8 +65,8 @@ def notes_on_quoted_names(connection: SqlConnection, sql: str) -> tuple[str, ...
     texts = islice(_find_texts(connection, sql, suspects), _MAX_TEXTS)
     return tuple(
         QuotedNameNote(
-            f"there is no column {text}, so SQLite took it for a text, and the result can be wrong"
-            f"{suggest_columns(text[1:-1], columns) or '.'} Write a text in single quotes."
+            f"there is no column {text}, so SQLite took it for a string, and the result can be "
+            f"wrong{suggest_columns(text[1:-1], columns) or '.'} Write strings in single quotes."
         )
         for text in dict.fromkeys(texts)
     )

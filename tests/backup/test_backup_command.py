@@ -270,7 +270,7 @@ def test_a_holder_without_a_cut_is_refused(copy, tmp_path) -> None:
         ("copy", "dangling/", "never overwrites"),
         ("copy", "copy/rides/new", "inside the log directory"),
         ("copy", "missing/new", "create it first"),
-        ("copy/rides", "new", "the folder of one topic"),
+        ("copy/rides", "new", "the directory of one topic"),
         ("empty", "new", "nothing to back up"),
         ("missing", "new", "No such file"),
     ],

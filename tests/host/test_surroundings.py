@@ -189,7 +189,7 @@ def test_files_that_were_deleted_while_open_are_litter():
 
 def test_the_advice_for_a_home_directory_works(monkeypatch):
     monkeypatch.setenv("HOME", os.path.abspath("log"))
-    refused("move its files and topic folders to a new directory")
+    refused("move its files and topic directories to a new directory")
     shell("mkdir data; mv log/* data")
     assert replace("--log-dir=data", *WHOLE[2:])[0] == 0
 

@@ -37,7 +37,7 @@ def test_the_broker_waits_and_raises_the_alert(tmp_path, monkeypatch, caplog, na
     assert (values["cursus_broker_ready"], values["cursus_storage_unsafe_paths"]) == (0, 1)
     assert [line for line in caplog.messages if "reboot" in line] == [
         f"{tmp_path} could not be synced (fsync of the directory failed: Input/output error), so "
-        "it may show data that is not on the disk. Stop the broker and check the disk. Before the "
-        "next start, reboot the machine. A restart "
-        "alone can lose acknowledged records."
+        "it may show data that is not on the disk. Stop the broker and check the disk. Before you "
+        "start the broker again, reboot the machine. A restart alone can lose acknowledged "
+        "records."
     ]

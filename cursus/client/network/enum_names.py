@@ -126,7 +126,7 @@ class EnumNameResolver:
                 warning = (
                     f"the {_NAME_FIELDS[field]} {old!r} is used instead of {value!r}, as in "
                     "earlier releases, because the principal may not ask whether it exists; pass "
-                    "one of the two as a plain text"
+                    "one of the two as a plain string"
                 )
             if cache_key not in self._chosen and name == old:
                 log.warning("%s", warning)

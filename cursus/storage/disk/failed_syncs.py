@@ -26,8 +26,8 @@ from cursus.console.display import safe_text
 from cursus.storage.errors import reason
 
 REBOOT_ADVICE: Final = (
-    "Stop the broker and check the disk. Before the next start, reboot the machine. A restart "
-    "alone can lose acknowledged records."
+    "Stop the broker and check the disk. Before you start the broker again, reboot the machine. "
+    "A restart alone can lose acknowledged records."
 )
 #: A sync with one of these errors has not begun to write, so the kernel has dropped nothing.
 _NOT_ATTEMPTED: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EMFILE, errno.ENFILE})

@@ -122,7 +122,7 @@ class Rescue:
         if self._source is None or not self._size:
             return f"{_ADVICE}. Pass each backup with --fill-from"
         if is_last:
-            return f"It closes the last copy now. Before the next start, {_RUN_VERDICT}"
+            return f"It closes the last copy now. Before you start the broker again, {_RUN_VERDICT}"
         name = "-".join(filter(None, [self._topic, os.path.basename(self._path)]))
         return (
             "Do not stop the broker yet, because it has the last copy open. Copy that to another "

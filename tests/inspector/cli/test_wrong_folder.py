@@ -62,7 +62,7 @@ def test_every_command_says_what_the_folder_is(tree, tmp_path, capsys, name):
     ("name", "message"),
     [
         ("host/var/lib/cursus/visits", "one topic. The log directory is {}/host/var/lib/cursus"),
-        ("bare/logs/visits", "the folder of one topic. Name the directory that contains"),
+        ("bare/logs/visits", "the directory of one topic. Name the directory that contains"),
     ],
 )
 def test_a_topic_folder_gets_no_verdict_and_no_plan(tree, tmp_path, capsys, name, message):
@@ -102,7 +102,7 @@ def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, ca
 
 def test_the_search_of_an_endless_tree_ends():
     detected = detect.recognise_tree("/tree", lambda _: {"a": True, "b": True})
-    assert "in the first 5,000 folders" in detected.wrong_path_message
+    assert "in the first 5,000 directories" in detected.wrong_path_message
 
 
 @pytest.mark.parametrize("place", ["lost+found/#12", ".snapshot/daily"])

@@ -180,7 +180,7 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
     for words in (["export"], ["fleet", "export"]):
         assert "is inside" in run_inspector(capsys, *words, log, "-o", log / "out")[2]
         assert (
-            "not a folder of exports"
+            "not a directory of exports"
             in run_inspector(capsys, *words, help_.database_of(HEALTHY), "-o", log)[2]
         )
     assert "has no exports" in run_inspector(capsys, "fleet", "query", log, "--sql", "select 1")[2]

@@ -497,7 +497,7 @@ def test_a_pattern_that_the_shell_has_expanded_gets_a_hint(site, capsys):
     pattern = ["--history", *map(str, site.series.iterdir())]
     for words in (["build", "-o", str(site.database)], ["query"], ["serve"]):
         assert run([*words, str(site.log_dir), *pattern]) == 2
-        assert "the folder of the backups" in " ".join(capsys.readouterr().err.split())
+        assert "the directory of the backups" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_path_that_is_no_backup_is_refused(site):

@@ -162,7 +162,7 @@ def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
     assert detect_concurrent_write() == ("", False)  # an editor does this too
     shell(f"touch -d @{LONG_AGO + 1} data/orders/*.log; tar -Sczf sent data")
     assert detect_concurrent_write() == (
-        "orders/partition_0.hwm was replaced after the archive had recorded its folder",
+        "orders/partition_0.hwm was replaced after the archive had recorded its directory",
         True,
     )
 

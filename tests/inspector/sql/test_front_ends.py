@@ -149,7 +149,7 @@ def test_each_front_end_warns_and_refuses(front_end):
     assert response.error == "the database has no group 'mailr'; did you mean 'mailer'?"
     for question in ("segment_seams", "select count(*) from segments"):
         (note,) = front_end("partial", question, {}).notes
-        assert "the folder of one topic" in note
+        assert "the directory of one topic" in note
     response = front_end("compacted", "select payload from committed_records limit 1", {})
     assert ["--payload-bytes" in note for note in response.notes] == [True, False]
     assert "no longer in the log" in response.notes[1]
@@ -222,7 +222,7 @@ def test_pages_and_downloads_show_the_notes():
     assert "did you mean" in compacted.get("/a/query-unread?group=mailr").text
     assert "has no parameter" in compacted.json("/a/query-unread.json?v=2")["notes"][0]
     for path in ("/a/segments", "/a?sql=select+1", "/a/query-damage"):
-        assert "Note: This database was built from the folder" in site("partial").page(path)
+        assert "Note: This database was built from the directory" in site("partial").page(path)
 
 
 @pytest.mark.slow

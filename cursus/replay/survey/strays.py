@@ -96,13 +96,14 @@ def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator
             descriptions[f"{directory}/{topic}"] = "holds the logs of a topic"
     for directory, description in islice(descriptions.items(), _MAX_DIRECTORIES):
         text = (
-            f"the folder {directory}/ {description}, but a broker that starts here does not read it"
+            f"the directory {directory}/ {description}, but a broker that starts here does not "
+            "read it"
         )
         yield finding("nested_log_directory", directory, message=text)
     if omitted := list(descriptions)[_MAX_DIRECTORIES:]:
         text = (
-            f"only {_MAX_DIRECTORIES:,} of {len(descriptions):,} folders with logs that a broker "
-            "does not read are listed; this is the next one"
+            f"only {_MAX_DIRECTORIES:,} of {len(descriptions):,} directories with logs that a "
+            "broker does not read are listed; this is the next one"
         )
         yield finding("check_limit_reached", omitted[0], message=text)
 

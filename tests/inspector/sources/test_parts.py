@@ -283,7 +283,7 @@ def test_a_topic_is_salvaged_under_any_name_but_never_as_complete(tmp_path, caps
         out = tmp_path / str(number)
         code, _, err = run_inspector(capsys, "salvage", source, "-o", out)
         assert code == 3
-        assert "only the folder of topic visits was read" in err
+        assert "only the directory of topic visits was read" in err
         assert {item.name: item.read_bytes() for item in out.glob("*.jsonl")} == expected != {}
         assert not json.loads((out / "salvage.json").read_text())["complete"]
 

@@ -1,4 +1,4 @@
-"""The server guide's copy with restic, and the runbook's way back after the disk has died."""
+"""The server guide's copy with restic, and the backup guide's restore after the disk has died."""
 
 import json
 import os
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(
 )
 UNIT = ROOT / "deploy/cursus-copy.service"
 NIGHT = "cursus backup --log-dir logs --series series --config cursus.json"
-PAGE = (ROOT / "docs/rare-repairs.md").read_text()
+PAGE = (ROOT / "docs/backup.md").read_text()
 SECTION = PAGE.partition("## The disk and its backups are lost")[2].partition("\n## ")[0]
 LIST_COPIES, LIST_BACKUPS, RESTORE, START = re.findall(r"(?:\n    .*)+", SECTION)
 SETUP = [it for it in guide.find_block("Copy the backups elsewhere", "init") if it[0] == "("]

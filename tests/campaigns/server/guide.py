@@ -1,11 +1,11 @@
-"""Read the commands of the server guide and the rare repairs, which the guest runs unchanged."""
+"""Read the commands of the server guide and the backup guide, which the guest runs unchanged."""
 
 import re
 from textwrap import dedent
 
 from support.wheel import ROOT
 
-_PAGES = (ROOT / "docs/rare-repairs.md", ROOT / "deploy/README.md")
+_PAGES = (ROOT / "docs/backup.md", ROOT / "deploy/README.md")
 
 
 def find_block(heading: str, word: str) -> list[str]:

@@ -1,7 +1,7 @@
 """Keep a live copy under real systemd, cut the power, and restore it on a blank disk.
 
 The system, the log directory and the copy have a disk each. The commands are those of "Keep a live
-copy" in deploy/README.md and of "Restore the live copy" in docs/rare-repairs.md.
+copy" in deploy/README.md and of "Restore the live copy" in docs/backup.md.
 
 1. The :data:`STAGES` install the shipped unit and operate it. They build on each other.
 2. :func:`cut_the_power` takes states of the copy's disk under load, as ``sampling`` does, and at

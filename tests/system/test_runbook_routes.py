@@ -151,9 +151,9 @@ def test_saved_records_do_not_replace_newer_values():
     assert latest == {b"a": b"a=new", b"b": b"b=old"}
 
 
-def runbook_steps(heading):
-    """Return the commands of each numbered step of a section of the runbook."""
-    section = PAGE.with_name("runbook.md").read_text().partition(f"## {heading}\n")[2]
+def read_steps(heading):
+    """Return the commands of each numbered step of a section of the rare repairs."""
+    section = PAGE.read_text().partition(f"## {heading}\n")[2]
     steps = re.split(r"(?m)^\d\. ", section.partition("\n#")[0])[1:]
     return ["\n".join(re.findall(r"(?m)^ {7,}(\S.*)", step)) for step in steps]
 
@@ -181,7 +181,7 @@ def read_bookings(client, group):
 @pytest.mark.slow
 @pytest.mark.parametrize(("new_partitions", "has_sent"), [(5, False), (1, True)])
 def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, has_sent, capfd):
-    save, restore, reset, append, move = runbook_steps("Merge saved and new events")
+    save, restore, reset, append, move = read_steps("Merge saved and new events")
     first = 64 if has_sent else 1  # a new event can equal a saved one by chance
     new = [
         ("ann", first),
@@ -239,7 +239,7 @@ def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, h
 
 @pytest.mark.slow
 def test_the_orders_of_a_broker_without_its_volume_follow_the_old_ones():
-    save, _, send_again = runbook_steps("The volume was not mounted")
+    save, _, send_again = read_steps("The volume was not mounted")
     take_orders("volume")
     with serving("log") as client:
         client.create_topic("orders", partitions=1)

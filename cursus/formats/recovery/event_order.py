@@ -16,7 +16,7 @@ from typing import Final
 #: What to do if saved events and those of the broker have the same versions.
 MERGE_EVENTS_ADVICE: Final = (
     "If the topic was deleted or truncated, and has got new events since, follow "
-    '"Merge saved and new events" in docs/runbook.md'
+    '"Merge saved and new events" in docs/rare-repairs.md'
 )
 
 

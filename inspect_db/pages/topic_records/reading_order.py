@@ -80,7 +80,11 @@ def _split_into_batches(
 
 
 class _Partition:
-    """The segments of a partition as one run of bytes. The list has nothing after ``end``."""
+    """The segments of a partition as one run of bytes. The list has nothing after ``end``.
+
+    ``size``, ``end`` and the ``starts`` of the segments are in bytes from the start of this run.
+    ``record_bytes`` is the average size of a record.
+    """
 
     def __init__(self, log: TopicLog, number: SqlNumber, segments: list[Segment]) -> None:
         self.number, self._segments = number, segments
@@ -95,54 +99,73 @@ class _Partition:
         last = next(log.clip_to_span(self.cut_ranges(0, self.end), backwards=True), None)
         self.end = self.starts[last.segment.file_id] + last.end if last else 0
 
-    def cut_ranges(self, near: int, far: int) -> Iterator[Range]:
-        """Yield the ranges from ``near`` to ``far`` bytes before ``end``, the last one first."""
+    def cut_ranges(self, near_bytes: int, far_bytes: int) -> Iterator[Range]:
+        """Yield the ranges from ``near_bytes`` to ``far_bytes`` before ``end``, the last one first.
+
+        Both distances count backwards from ``end``, so a negative one is a position after ``end``.
+        """
         for segment in reversed(self._segments):
             end = self.end - self.starts[segment.file_id]
-            if (low := max(end - far, 0)) < (high := min(end - near, segment.size)):
+            if (low := max(end - far_bytes, 0)) < (high := min(end - near_bytes, segment.size)):
                 yield Range(segment, low, high)
 
 
 def _iter_rounds(log: TopicLog) -> Iterator[Range]:
+    """Yield the ranges of all partitions, newest first, one round after the other.
+
+    A round is measured in *tails*. The tail of a partition is the bytes at its end that hold its
+    share of the first page, so each partition has its own number of bytes in a round.
+    """
     partitions = [
         _Partition(log, number, list(segments))
         for number, segments in groupby(log.segments, lambda segment: segment.partition)
     ]
-    tails = _measure_tails(log, partitions)
-    near, far = 0, 1
-    while unread := [it for it in partitions if near * tails[it.number] < it.end]:
+    bytes_per_tail = _measure_tails(log, partitions)
+    near_tails, far_tails = 0, 1
+    while unread := [it for it in partitions if near_tails * bytes_per_tail[it.number] < it.end]:
         for partition in unread:
-            tail = tails[partition.number]
-            yield from partition.cut_ranges(near * tail, far * tail)
-        near, far = far, _GROWTH * far - 1
-    # Only the view decides what consumers receive, so the rest is read too.
+            tail_bytes = bytes_per_tail[partition.number]
+            yield from partition.cut_ranges(near_tails * tail_bytes, far_tails * tail_bytes)
+        near_tails, far_tails = far_tails, _GROWTH * far_tails - 1
+    # Only the view decides what consumers receive, so the bytes after ``end`` are read too.
+    # Distances count backwards from ``end``, so that of the partition's last byte is negative.
     for partition in partitions:
-        yield from partition.cut_ranges(partition.end - partition.size, 0)
+        bytes_after_end = partition.size - partition.end
+        yield from partition.cut_ranges(near_bytes=-bytes_after_end, far_bytes=0)
 
 
 def _measure_tails(log: TopicLog, partitions: list[_Partition]) -> dict[SqlNumber, int]:
     """For each partition, return the bytes at its end that have its share of the first page.
 
-    Markers and aborted records do not count, so this reads further back until it has enough.
+    Markers and aborted records do not count, so this reads further back until it has enough. How
+    far it reads is measured in records of the partition's average size.
     """
-    share = max(LIST_LIMIT // max(len(partitions), 1), 1)
+    share_records = max(LIST_LIMIT // max(len(partitions), 1), 1)
     by_number = {it.number: it for it in partitions}
-    distances: dict[SqlNumber, list[int]] = defaultdict(list)
-    pending, near, far = partitions, 0, 2 * share
-    while pending and far * len(pending) <= _MAX_TAIL_RECORDS:
-        ranges = (it.cut_ranges(near * it.record_bytes, far * it.record_bytes) for it in pending)
+    # For each partition, how far before its ``end`` each record starts, the last record first.
+    distances_bytes: dict[SqlNumber, list[int]] = defaultdict(list)
+    pending = partitions
+    near_records, far_records = 0, 2 * share_records
+    while pending and far_records * len(pending) <= _MAX_TAIL_RECORDS:
+        ranges = (
+            it.cut_ranges(near_records * it.record_bytes, far_records * it.record_bytes)
+            for it in pending
+        )
         in_span = log.clip_to_span(chain.from_iterable(ranges), backwards=True)
         for batch in _split_into_batches(in_span, _MAX_BATCH_BYTES, backwards=True):
             for row in log.read_rows(batch, backwards=True):
                 own = by_number[row.partition]
-                distances[own.number].append(own.end - own.starts[row.file_id] - row.position)
-        near, far = far, _GROWTH * far
+                distances_bytes[own.number].append(own.end - own.starts[row.file_id] - row.position)
+        near_records, far_records = far_records, _GROWTH * far_records
         pending = [
             it
             for it in pending
-            if len(distances[it.number]) < share and near * it.record_bytes < it.end
+            if len(distances_bytes[it.number]) < share_records
+            and near_records * it.record_bytes < it.end
         ]
     return {
-        it.number: max(distances[it.number][:share], default=far * it.record_bytes)
+        it.number: max(
+            distances_bytes[it.number][:share_records], default=far_records * it.record_bytes
+        )
         for it in partitions
     }

@@ -17,7 +17,7 @@ from support.growing_stores import SHAPES, Store
 from inspect_db.pages.storage import topic_history
 from inspect_db.schema import schema_objects
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.sql.limit_notes import _UNCOMMITTED
+from inspect_db.sql.single_query_notes import build_uncommitted_sql
 from inspect_db.sql.table_limits import LIMITS, MISSING_COMMITS_IN_CHART
 
 pytestmark = pytest.mark.slow
@@ -120,7 +120,7 @@ def list_statements():
         {"topic": "orders", "group": "billing"},
     )
     statements["the note of offsets_at"] = (
-        named_queries()["offsets_at"].fragment + _UNCOMMITTED,
+        build_uncommitted_sql(),
         {"group": None, "moment": "2026-09-08T08:00:30Z"},
     )
     scope = dict.fromkeys(("group", "transaction", "key", "kind", "since", "until"))

@@ -79,6 +79,20 @@ class ConsumerReplay:
 
     Call :meth:`visit` for each batch, in the order in which a broker reads the batches. Then call
     :meth:`finish`.
+
+    A subclass can extend :meth:`finish` and five *hooks*, and overrides no private method. The
+    hooks are the last methods of this class. Only the replay calls them, in this order::
+
+        visit
+            decode_and_check        for a live record that is not part of a run
+                keep_undecodable    if it cannot be decoded; also for records that are only shown
+                report_undecodable  after that, to add the findings
+        finish
+            build_groups            once
+            apply_runs              for the snapshots of each existing group and topic
+
+    ``visit`` calls no hook for a run of snapshots, so a subclass does not slow down the usual case.
+    A hook may use the private fields and helper methods of this class.
     """
 
     def __init__(self, partitions: int) -> None:
@@ -181,13 +195,13 @@ class ConsumerReplay:
         """Decode a record without applying it or adding a finding.
 
         This is for records that are only displayed. Those that count go to
-        :meth:`_decode_and_check`.
+        :meth:`decode_and_check`.
         """
         try:
             row.record = consumer_records.decode(payload)
         except FormatError as error:
             row.code = error.code
-            self._keep_undecodable(row, error, payload)
+            self.keep_undecodable(row, error, payload)
             return
         if row.key == row.record.key().encode():
             row.decoded = row.record
@@ -209,7 +223,7 @@ class ConsumerReplay:
             self._store_run(item, "live", replayed=True)
         else:
             row = self._add_row(item, "live")
-            record = self._decode_and_check(row, location, item.payload)
+            record = self.decode_and_check(row, location, item.payload)
             if record is None:
                 return
             if not _key_belongs(self.partitions, row.key, partition):
@@ -239,42 +253,6 @@ class ConsumerReplay:
         text = f"internal metadata partition {partition} returned offset {offset} before {expected}"
         self._tracker.reject(location, code, text, found=offset, previous=expected - 1)
 
-    def _decode_and_check(
-        self, row: ConsumerRow, location: RecordLocation, payload: bytes
-    ) -> ConsumerRecord | None:
-        """Decode a record and check its key. Returns ``None`` if a broker rejects the record."""
-        where = f"partition={row.log_partition} offset={row.log_offset}"
-        try:
-            record = consumer_records.decode(payload)
-        except FormatError as error:
-            self._keep_undecodable(row, error, payload)
-            self._tracker.note_failure(
-                location, error.code, f"decode internal metadata {where}: {error.message}"
-            )
-            self._report_undecodable(row, location, error)
-            return None
-        if row.key != record.key().encode():
-            row.disposition, row.code = "rejected", "record_key_mismatch"
-            row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
-            text = f"internal metadata key mismatch {where}"
-            self._tracker.reject(
-                location, row.code, text, group=record.group, expected=record.key()
-            )
-            return None
-        row.record = row.decoded = record
-        return record
-
-    def _report_undecodable(
-        self, row: ConsumerRow, location: RecordLocation, error: FormatError
-    ) -> None:
-        facts = {} if row.form is None else {"shape": row.form}
-        row.disposition, row.code = "rejected", error.code
-        reason = error.message.removeprefix("decode consumer metadata ")
-        text = f"the record at offset {row.log_offset} is not valid: {reason}"
-        text = text if row.unversioned is None else _UNVERSIONED_MESSAGE
-        self._tracker.add_finding(location, error.code, text, **facts)
-        self._report_later_version(row, location)
-
     def _report_later_version(self, row: ConsumerRow, location: RecordLocation) -> None:
         if row.later is not None:
             self._tracker.add_finding(
@@ -286,24 +264,6 @@ class ConsumerReplay:
                 type=row.later.type,
                 group=row.later.group,
             )
-
-    def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
-        """Keep what can be read from a record that this release cannot decode.
-
-        The decoder's error carries the content if another release of upstream Cursus wrote the
-        record: a ``later`` one, or an older one whose records were ``unversioned``.
-        """
-        row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
-        later, unversioned = error.detail.get("later"), error.detail.get("unversioned")
-        if isinstance(later, LaterRecord):
-            row.later = later
-        if isinstance(unversioned, UnversionedRecord):
-            row.unversioned = unversioned
-            for item in unversioned.offsets:
-                key = (unversioned.group, unversioned.topic, item.partition)
-                self._unversioned_offsets[key] = max(
-                    self._unversioned_offsets.get(key, 0), item.offset
-                )
 
     def _report_wrong_partition(self, location: RecordLocation) -> None:
         text = "no partition count assigns this key to this partition"
@@ -412,7 +372,7 @@ class ConsumerReplay:
         tracker.end_scan(self._live_records)
         status = tracker.status
         status.phase = "group_registration_replay"
-        groups, deleted = self._build_groups()
+        groups, deleted = self.build_groups()
         status.phase = "committed_offset_replay"
         orphans = self._apply_snapshots(groups)
         epochs = {name: row.record.epoch for name, row in self._defining_rows.items() if row.record}
@@ -466,8 +426,122 @@ class ConsumerReplay:
             and record.epoch > groups[record.group].epoch
         )
 
-    def _build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
-        """Return the existing groups, and the epoch of each deleted group."""
+    def _apply_snapshots(self, groups: dict[str, GroupState]) -> set[tuple[str, str]]:
+        """Apply the snapshots in order. Returns each (group, topic) without a lifecycle record."""
+        orphans: set[tuple[str, str]] = set()
+        snapshots = self._snapshots
+        for key in sorted(snapshots.histories, key=_history_order):
+            name, topic, epoch = key
+            group = groups.get(name)
+            # Of several snapshots with the same revision, only the first counts.
+            runs = (
+                same_revision[0]
+                for same_revision in snapshots.histories[key].by_revision(_was_replayed)
+            )
+            if group is not None and epoch == group.epoch:
+                snapshots.default_dispositions[key] = "snapshot_superseded"
+                self.apply_runs(CommittedOffsets(group, topic), runs)
+                continue
+            count = sum(stored.run.count for stored in runs)
+            self._tracker.count_unused(count)
+            if name in self._defining_rows:  # the group was registered again, or deleted
+                snapshots.default_dispositions[key] = (
+                    "snapshot_fenced_epoch" if group else "snapshot_fenced_deleted"
+                )
+            else:
+                snapshots.default_dispositions[key] = "snapshot_no_lifecycle"
+                if count:
+                    orphans.add((name, topic))
+        return orphans
+
+    def _check_snapshot(self, committed: CommittedOffsets, stored: StoredRun) -> bool:
+        """Check a single snapshot. If it cannot be applied, record why and return False."""
+        run = stored.run
+        problem = committed.find_problem(run)
+        if problem is None:
+            return True
+        self._snapshots.individual_outcomes[stored.order] = (problem.disposition, problem.code)
+        if problem.code is None:
+            self._tracker.count_unused(1)
+        else:
+            facts = {"group": run.group, "topic": run.topic, "epoch": run.epoch}
+            facts |= {"revision": run.revision, **problem.facts}
+            self._tracker.reject(self._locate_run(stored), problem.code, problem.text, **facts)
+        return False
+
+    # -- hooks for subclasses ----------------------------------------------------------
+
+    def decode_and_check(
+        self, row: ConsumerRow, location: RecordLocation, payload: bytes
+    ) -> ConsumerRecord | None:
+        """Decode a record and check its key. Returns ``None`` if a broker rejects the record.
+
+        This hook gets each live record that is in order and not part of a ``Run``. The record that
+        it returns is applied as a registration or a tombstone.
+        """
+        where = f"partition={row.log_partition} offset={row.log_offset}"
+        try:
+            record = consumer_records.decode(payload)
+        except FormatError as error:
+            self.keep_undecodable(row, error, payload)
+            self._tracker.note_failure(
+                location, error.code, f"decode internal metadata {where}: {error.message}"
+            )
+            self.report_undecodable(row, location, error)
+            return None
+        if row.key != record.key().encode():
+            row.disposition, row.code = "rejected", "record_key_mismatch"
+            row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
+            text = f"internal metadata key mismatch {where}"
+            self._tracker.reject(
+                location, row.code, text, group=record.group, expected=record.key()
+            )
+            return None
+        row.record = row.decoded = record
+        return record
+
+    def keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+        """Keep what can be read from a record that this release cannot decode.
+
+        The decoder's error carries the content if another release of upstream Cursus wrote the
+        record: a ``later`` one, or an older one whose records were ``unversioned``.
+
+        This hook also gets the records that are only displayed, so it must not add a finding or
+        change a group.
+        """
+        row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
+        later, unversioned = error.detail.get("later"), error.detail.get("unversioned")
+        if isinstance(later, LaterRecord):
+            row.later = later
+        if isinstance(unversioned, UnversionedRecord):
+            row.unversioned = unversioned
+            for item in unversioned.offsets:
+                key = (unversioned.group, unversioned.topic, item.partition)
+                self._unversioned_offsets[key] = max(
+                    self._unversioned_offsets.get(key, 0), item.offset
+                )
+
+    def report_undecodable(
+        self, row: ConsumerRow, location: RecordLocation, error: FormatError
+    ) -> None:
+        """Mark a live record that cannot be decoded as rejected, and add its findings.
+
+        This hook runs after :meth:`keep_undecodable`, when the status already has the failure.
+        """
+        facts = {} if row.form is None else {"shape": row.form}
+        row.disposition, row.code = "rejected", error.code
+        reason = error.message.removeprefix("decode consumer metadata ")
+        text = f"the record at offset {row.log_offset} is not valid: {reason}"
+        text = text if row.unversioned is None else _UNVERSIONED_MESSAGE
+        self._tracker.add_finding(location, error.code, text, **facts)
+        self._report_later_version(row, location)
+
+    def build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
+        """Return the existing groups, and the epoch of each deleted group.
+
+        This hook runs once, before any snapshot is applied. Only the groups that it returns get
+        offsets from snapshots.
+        """
         groups: dict[str, GroupState] = {}
         deleted: dict[str, int] = {}
         for name in sorted(self._defining_rows, key=name_sort_key):
@@ -483,36 +557,12 @@ class ConsumerReplay:
             groups[name] = group
         return groups, deleted
 
-    def _apply_snapshots(self, groups: dict[str, GroupState]) -> set[tuple[str, str]]:
-        """Apply the snapshots in order. Returns each (group, topic) without a lifecycle record."""
-        orphans: set[tuple[str, str]] = set()
-        snapshots = self._snapshots
-        for key in sorted(snapshots.histories, key=_history_order):
-            name, topic, epoch = key
-            group = groups.get(name)
-            # Of several snapshots with the same revision, only the first counts.
-            runs = (
-                same_revision[0]
-                for same_revision in snapshots.histories[key].by_revision(_was_replayed)
-            )
-            if group is not None and epoch == group.epoch:
-                snapshots.default_dispositions[key] = "snapshot_superseded"
-                self._apply_runs(CommittedOffsets(group, topic), runs)
-                continue
-            count = sum(stored.run.count for stored in runs)
-            self._tracker.count_unused(count)
-            if name in self._defining_rows:  # the group was registered again, or deleted
-                snapshots.default_dispositions[key] = (
-                    "snapshot_fenced_epoch" if group else "snapshot_fenced_deleted"
-                )
-            else:
-                snapshots.default_dispositions[key] = "snapshot_no_lifecycle"
-                if count:
-                    orphans.add((name, topic))
-        return orphans
+    def apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
+        """Apply the valid snapshots of ``runs``, and mark the last one as current.
 
-    def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
-        """Apply the valid snapshots of ``runs``, and mark the last one as current."""
+        This hook runs once for each group and topic with snapshots of the group's current epoch.
+        The runs are in the order of their revisions, and ``committed`` decides which are valid.
+        """
         current: StoredRun | None = None
         for stored in runs:
             if committed.find_problem(stored.run) is None:
@@ -529,21 +579,6 @@ class ConsumerReplay:
             position = run.last_position or run.address.position
             self._snapshots.individual_outcomes[current.segment_index, position] = _CURRENT
             self._snapshots.committed_at[run.group, run.topic] = run.ended
-
-    def _check_snapshot(self, committed: CommittedOffsets, stored: StoredRun) -> bool:
-        """Check a single snapshot. If it cannot be applied, record why and return False."""
-        run = stored.run
-        problem = committed.find_problem(run)
-        if problem is None:
-            return True
-        self._snapshots.individual_outcomes[stored.order] = (problem.disposition, problem.code)
-        if problem.code is None:
-            self._tracker.count_unused(1)
-        else:
-            facts = {"group": run.group, "topic": run.topic, "epoch": run.epoch}
-            facts |= {"revision": run.revision, **problem.facts}
-            self._tracker.reject(self._locate_run(stored), problem.code, problem.text, **facts)
-        return False
 
 
 def _snapshots_belong(partitions: int, group: str, topic: str, partition: int) -> bool:

@@ -14,9 +14,8 @@ offsets in one topic. Later releases add these versions::
     5      RESERVATIONS: offsets that undecided transactions have reserved
 
 Version 2 is replayed like version 1. Versions 3 to 7 are only checked and listed: the offsets of
-transactions are taken from the transaction journal, by the last two functions of this module. Later
-releases also create a group if it has only snapshots, or only commits in the old format without a
-version.
+transactions are taken from the transaction journal, by ``staged_offsets``. Later releases also
+create a group if it has only snapshots, or only commits in the old format without a version.
 
 Source: docs/spec/later-generations.md, section 3.
 """
@@ -42,7 +41,6 @@ from cursus.replay.checks.consumer_history import StoredRun
 from cursus.replay.checks.consumer_offsets import CommittedOffsets, SnapshotProblem
 from cursus.replay.checks.consumer_state import ConsumerResult, ConsumerRow, GroupState
 from cursus.replay.checks.consumer_status import RecordLocation
-from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.rows.snapshot_runs import Run
 
 #: Reasons to reject a record that do not depend on its version.
@@ -87,13 +85,13 @@ class LaterResult(ConsumerResult):
 class LaterReplay(ConsumerReplay):
     """Like :class:`ConsumerReplay`, and with the same result for storage of this release.
 
-    The base class makes a ``ConsumerRow`` for a record, and calls :meth:`_decode_and_check`. For a
-    later version this fails, and the base class calls :meth:`_keep_undecodable` and then
-    :meth:`_report_undecodable`. The overrides use these calls to decode the record after all.
+    It extends all five hooks of the base class. Three of them handle a record of a later version,
+    which the base class fails to decode: :meth:`keep_undecodable` decodes it after all,
+    :meth:`report_undecodable` reports its version, and :meth:`decode_and_check` accepts it.
 
-    At the end, the base class calls :meth:`_build_groups` to create the groups from
-    ``_defining_rows``, the latest registration or tombstone of each. It then calls
-    :meth:`_apply_runs` with their snapshots, which are packed into *runs* of consecutive revisions.
+    The other two apply the later rules at the end. :meth:`build_groups` adds the groups without a
+    registration. :meth:`apply_runs` checks snapshots, which are packed into *runs* of consecutive
+    revisions, against the partitions that a later registration lists.
 
     A later record switches ``uses_later_rules`` on. If another file shows a later release, the
     caller sets it before :meth:`finish`.
@@ -107,9 +105,9 @@ class LaterReplay(ConsumerReplay):
         #: The partitions of each group that has no partition count. ``None`` allows all.
         self._allowed_partitions: dict[str, set[tuple[str, int]] | None] = {}
 
-    def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+    def keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
         """Also try the decoder for later versions."""
-        super()._keep_undecodable(row, error, payload)
+        super().keep_undecodable(row, error, payload)
         # ``row.later`` is the header of a later record, with its version. Others are just invalid.
         if row.later is None:
             return
@@ -129,11 +127,11 @@ class LaterReplay(ConsumerReplay):
         if version_2 is not None and version_2.type != SNAPSHOT:
             row.decoded = version_2.as_version_1()
 
-    def _decode_and_check(
+    def decode_and_check(
         self, row: ConsumerRow, location: RecordLocation, payload: bytes
     ) -> ConsumerRecord | None:
         """Also accept valid later records. Snapshots are stored here, and not returned."""
-        record = super()._decode_and_check(row, location, payload)
+        record = super().decode_and_check(row, location, payload)
         later_row = self._later_rows.get((row.path, row.position))
         if later_row is None:
             return record
@@ -145,13 +143,13 @@ class LaterReplay(ConsumerReplay):
             row.record, row.code = row.decoded, None
         return row.decoded
 
-    def _report_undecodable(
+    def report_undecodable(
         self, row: ConsumerRow, location: RecordLocation, error: FormatError
     ) -> None:
         """Report a valid later record with this broker's error code, but not as invalid."""
         later_row = self._later_rows.get((row.path, row.position))
         if later_row is None or later_row.record is None or later_row.problem:
-            super()._report_undecodable(row, location, error)
+            super().report_undecodable(row, location, error)
             return
         row.disposition, row.code = "rejected", error.code
         record = later_row.record
@@ -160,9 +158,9 @@ class LaterReplay(ConsumerReplay):
         self._tracker.add_finding(location, error.code, text, later_format=format_name)
         self._report_later_version(row, location)
 
-    def _build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
+    def build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
         """Add the groups that a later release creates without a registration."""
-        groups, deleted = super()._build_groups()
+        groups, deleted = super().build_groups()
         if not self.uses_later_rules:
             return groups, deleted
         self._apply_later_registrations(groups)
@@ -228,14 +226,14 @@ class LaterReplay(ConsumerReplay):
                 )
         return groups
 
-    def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
+    def apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
         """Apply snapshots. If a group has no partition count, check its list of partitions."""
         group = committed.group
         if group.name in self._allowed_partitions:
             committed = _ListedPartitionOffsets(
                 group, committed.topic, self._allowed_partitions[group.name]
             )
-        super()._apply_runs(committed, runs)
+        super().apply_runs(committed, runs)
 
     def finish(
         self,
@@ -385,40 +383,3 @@ def _without_times(record: GroupRecord) -> GroupRecord:
     if lifecycle is not None and record.version == _EAGER_LIFECYCLE and not lifecycle.members:
         lifecycle = structs.replace(lifecycle, last_activity="", last_rebalance="", members=None)
     return structs.replace(record, timestamp="", lifecycle=lifecycle)
-
-
-def apply_transactional_offsets(
-    result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
-) -> ConsumerResult:
-    """Call :func:`with_staged_offsets`, but only for the result of a later release.
-
-    Such a release also serves the offsets that transactions have committed in the journal. This
-    release writes them as ordinary snapshots, so its result already has them.
-    """
-    return (
-        with_staged_offsets(result, journal, states) if isinstance(result, LaterResult) else result
-    )
-
-
-def with_staged_offsets(
-    result: ConsumerResult, journal: JournalReplay, states: Collection[str]
-) -> ConsumerResult:
-    """Raise the offsets of the groups to those that transactions in these states hold."""
-    groups = {
-        name: replace(
-            group,
-            offsets={topic: dict(offsets) for topic, offsets in group.offsets.items()},
-            revisions=dict(group.revisions),
-        )
-        for name, group in result.groups.items()
-    }
-    for transaction in journal.transactions.values():
-        if transaction.expired or transaction.state not in states:
-            continue
-        for item in transaction.offsets:
-            group = groups.get(item.group)
-            if group is not None and group.epoch == item.registration_epoch:
-                group.revisions.setdefault(item.topic, 0)
-                offsets = group.offsets.setdefault(item.topic, {})
-                offsets[item.partition] = max(item.offset, offsets.get(item.partition, 0))
-    return replace(result, groups=groups)

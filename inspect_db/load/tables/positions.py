@@ -16,7 +16,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
-from cursus.replay.checks.later_groups import LaterResult, with_staged_offsets
+from cursus.replay.checks.later_groups import LaterResult
+from cursus.replay.checks.staged_offsets import with_staged_offsets
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure

@@ -33,11 +33,8 @@ from cursus.formats.metadata.manifest import Policy, TopicDefinition
 from cursus.formats.recovery.salvage_report import LastCommit, SavedGroup
 from cursus.formats.user_text import decode_user_text
 from cursus.replay.changed_records import RECORD_CHANGED
-from cursus.replay.checks.later_groups import (
-    LaterResult,
-    apply_transactional_offsets,
-    with_staged_offsets,
-)
+from cursus.replay.checks.later_groups import LaterResult
+from cursus.replay.checks.staged_offsets import apply_transactional_offsets, with_staged_offsets
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import concerns_salvage
 from cursus.replay.partial import INCREMENTAL

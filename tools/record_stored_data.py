@@ -3,9 +3,10 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup, a series of backups, a recovery, the files that accidents leave
-and a database of each kind (``record_databases.py``) go to ``tests/released/VERSION``, and the
-larger databases of a new schema to ``tests/released/databases``.
+expectations, an export, a backup, a series of backups, a live copy, a recovery, the files that
+accidents leave and a database of each kind (``record_databases.py``) go to
+``tests/released/VERSION``, and the larger databases of a new schema to
+``tests/released/databases``.
 
 Then replace the three DRAFT texts in ``case.json``.
 """
@@ -24,6 +25,7 @@ import time
 from contextlib import chdir, closing, suppress
 from pathlib import Path
 
+from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
@@ -31,6 +33,7 @@ from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
+from cursus.testing import Broker
 from inspect_db import fixtures, load
 from inspect_db.db import digest
 from inspect_db.db.database import SCHEMA_VERSION, read_connection
@@ -46,6 +49,13 @@ DATABASES = (
     "damaged-zero-sector-none",
     "offset-goes-backwards",
     "values-at-the-edge",
+)
+COLUMNS_WITH_PATHS = (
+    ("way_out", "text"),
+    ("way_out", "command"),
+    ("history_backups", "backup"),
+    ("_backup_files", "backup"),
+    ("_backup_files", "path"),
 )
 #: Queries that need other parameters are not recorded.
 PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": "visit-00049"}}
@@ -124,11 +134,41 @@ def write_accidents(folder: Path) -> None:
     assert run_cursus(*night) == 0
 
 
+def write_live_copy(folder: Path) -> None:
+    """Write a live copy with both sides, whose last update has refused a deleted segment."""
+    log_dir, copy = folder / "logs", folder / "copy"
+    copy.mkdir(parents=True)
+    write(str(log_dir))
+    program = Path(sys.executable).with_name("cursus")
+    command = [program, "backup", "--log-dir", log_dir, "--update", copy]
+    with Broker(str(log_dir), log_index_size_bytes=1 << 20):
+        for _ in range(2):
+            subprocess.run(command, check=True)
+        (log_dir / "parcels" / "partition_0_segment_00000000000000000000.log").unlink()
+        assert subprocess.call(command) == 1
+
+
+def write_history(folder: Path) -> None:
+    """Write a database with a commit that compaction has left only in a backup."""
+    folder.mkdir()
+    with chdir(folder):
+        write("logs")
+        back_up("logs", "backup")
+        eager = LogSettings(log_index_size_bytes=1024, log_min_cleanable_dirty_ratio=0.01)
+        with BlockingRuntime.start("logs", Settings(eager)) as runtime:
+            for number in range(runtime.storage.topics[layout.INTERNAL_TOPIC].partitions):
+                runtime.storage.partition(layout.INTERNAL_TOPIC, number).roll()
+                runtime.storage.compact(layout.INTERNAL_TOPIC, number)
+        words = ["build", "logs", "--history", "backup", "-o", "history.db"]
+        subprocess.run([sys.executable, "-m", "inspect_db", *words], check=True)
+    hide_path(str(folder / "history.db"), str(folder.parent))
+
+
 def hide_path(database: str, scratch: str) -> None:
-    """Replace the temporary directory in the texts of a database."""
+    """Replace the temporary directory in the values of a database."""
     with closing(sqlite3.connect(database)) as writing:
-        for column in ("text", "command"):
-            replaced = f"update way_out set {column} = replace({column}, ?, '/srv/cursus')"
+        for table, column in COLUMNS_WITH_PATHS:
+            replaced = f"update {table} set {column} = replace({column}, ?, '/srv/cursus')"
             writing.execute(replaced, (scratch,))
         writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
 
@@ -172,10 +212,12 @@ def main(version: str) -> None:
         back_up(f"{scratch}/logs", f"{scratch}/backup")
         write_series(Path(scratch, "series"))
         write_accidents(Path(scratch, "accidents"))
-        for pattern in ("recovery/new-report.*", "*/backups/*.yaml"):
+        write_live_copy(Path(scratch, "live"))
+        write_history(Path(scratch, "history"))
+        for pattern in ("recovery/new-report.*", "*/backups/*.yaml", "live/copy/*.json"):
             for path in Path(scratch).glob(pattern):
                 path.write_text(path.read_text().replace(scratch, "/srv/cursus"))
-        for name in ("exports", "backup", "series", "accidents", "recovery"):
+        for name in ("exports", "backup", "series", "accidents", "live", "history", "recovery"):
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
     subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"

@@ -3,6 +3,7 @@
 The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json``.
 """
 
+import hashlib
 import json
 import shutil
 import subprocess
@@ -14,6 +15,8 @@ from support.archives import unpack_tar
 from support.warm_commands import warm_commands
 
 import inspect_db
+from cursus.backup.live.directory import CopyDirectory
+from cursus.backup.live.state import State, read_document
 from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
 from cursus.backup.series.run import run_series
@@ -22,6 +25,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.target import resolve_target
 from cursus.client.sync import Client
 from cursus.formats.record import Record
+from cursus.storage.disk.durable import Durable
 from inspect_db import fixtures
 from inspect_db.recovery import result
 
@@ -214,6 +218,35 @@ def test_a_rescued_segment_is_put_back(release, tmp_path):
     subprocess.run(["sh", "-c", command], check=True)
     with BlockingRuntime.start(str(logs)) as runtime:
         assert parcels(runtime.storage)[1] == [*PARCELS[1], (1, b"", b"last")]
+
+
+@releases_with("live.tar.xz")
+@pytest.mark.slow
+def test_a_live_copy_keeps_its_state_and_its_refusal_and_is_restored(release, tmp_path):
+    unpack_tar(HERE / release / "live.tar.xz", tmp_path)
+    copy, lost = tmp_path / "live/copy", "parcels/partition_0_segment_00000000000000000000.log"
+    for side in "ab":
+        state = read_document(copy / side / "state.json", State)
+        assert {"parcels", "carts"} <= state.topics.keys()
+        content = (copy / side / "backup" / lost).read_bytes()
+        assert state.files[lost].digest == hashlib.sha256(content).hexdigest()
+    with CopyDirectory(copy, str(tmp_path / "live/logs"), Durable()).remember_damage() as damaged:
+        assert list(damaged) == [lost]
+    words = ["replace", "--log-dir", "live/logs", "--with", "live/copy/current/backup"]
+    command = [warm_commands() / "cursus", *words, "--archive", "old", "--execute"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    with BlockingRuntime.start(str(tmp_path / "live/logs")) as runtime:
+        assert parcels(runtime.storage) == PARCELS
+
+
+@releases_with("history.tar.xz")
+@pytest.mark.slow
+def test_a_database_keeps_the_commits_from_its_backup(release, tmp_path):
+    unpack_tar(HERE / release / "history.tar.xz", tmp_path)
+    with inspect_db.open(tmp_path / "history/history.db") as database:
+        sql = """select revision, partition, committed_offset, backup is not null
+            from offset_revisions where group_name = 'readers' order by 1, 2"""
+        assert database.sql(sql).rows == [(1, 0, 1, 1), (2, 0, 2, 0), (2, 1, 1, 0)]
 
 
 @releases_with("recovery.tar.xz")

@@ -335,6 +335,7 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
             used.append((time.process_time() - cpu) * 1000)
             assert response.status_code == (404 if name in ABSENT else 200), (path, response.text)
         found[f"{name}_ms"] = statistics.median(spent)
+        found[f"first_{name}_ms"] = spent[0]  # it also computes what the server then caches
         found[f"cpu_{name}_ms"] = statistics.median(used)
     return found
 

@@ -37,7 +37,10 @@ RELEASED = {
 
 
 def logger_arguments(path):
-    calls = (it for it in nodes(path.read_text("utf-8")) if isinstance(it, ast.Call))
+    source = path.read_text("utf-8")
+    calls = (
+        (it for it in nodes(source) if isinstance(it, ast.Call)) if "getLogger" in source else ()
+    )
     return [it.args[0] for it in calls if is_name(it.func, "logging.getLogger") and it.args]
 
 

@@ -30,6 +30,10 @@ from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
 
 every_schema = pytest.mark.parametrize("schema", SCHEMAS)
+#: All but the oldest schema and the last two.
+SLOW_IF_IN_BETWEEN = [
+    pytest.param(it, marks=pytest.mark.slow if it in SCHEMAS[1:-2] else ()) for it in SCHEMAS
+]
 #: These depend on the checks of the release, or on the copy of the log directory.
 OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
 OF_THE_BUILD |= {"incidents", "impact", "way_out", "incomplete_transactions"}
@@ -120,7 +124,7 @@ def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
     assert [*path.parent.iterdir(), *tmp_path.iterdir()] == [path]
 
 
-@every_schema
+@pytest.mark.parametrize("schema", SLOW_IF_IN_BETWEEN)
 def test_python_reads_its_verdict_and_attaches_it(schema):
     path = str(released_database(schema, OLDER))
     count = "select count(*) from {}offset_history"

@@ -283,6 +283,7 @@ def test_the_verdict_is_the_same_without_the_backups(site):
     assert "History from backups" not in site.page("/-/cursus/alone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

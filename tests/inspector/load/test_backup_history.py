@@ -183,6 +183,7 @@ PRESENT_QUERIES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_the_present_state_is_that_of_the_directory_alone(site, capsys, is_damaged):
     if is_damaged:  # the backups still have the registration that this destroys
@@ -423,6 +424,7 @@ def read_past(site):
     return {it: site.rows(f"select {', '.join(sorted(columns[it]))} from {it}") for it in tables}
 
 
+@pytest.mark.slow
 def test_an_update_decodes_each_segment_once_and_equals_a_build(site, decoded):
     def check_update():
         assert not site.build(update=True).full

@@ -170,6 +170,7 @@ def test_the_page_of_the_group_tells_the_same_story(topic, causes, path):
         assert find_loss_causes(connection, f"{topic}.a", losses) == causes
 
 
+@pytest.mark.slow
 def test_neither_times_of_files_nor_checksum_files_change_a_cause(path, tmp_path):
     copy = shutil.copytree(
         path.with_suffix(""),
@@ -234,6 +235,7 @@ def test_commits_date_the_epochs_whose_other_records_are_gone(
     assert read_losses(path, "orders.a") == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["epochs", "recreations"])
 def test_four_times_the_losses_take_at_most_six_times_the_steps(shape, tmp_path):
     def count_steps(size):

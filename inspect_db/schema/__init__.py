@@ -156,6 +156,8 @@ def empty_database() -> Iterator[apsw.Connection]:
 RECORD_VIEWS: Final = ("records", "committed_records")
 #: Their last columns, which come from the checksum files. Schema 12 has added them.
 SLOT_COLUMNS: Final = ("appended_at", "checksum_state")
+#: The last columns of the views of a group's history. Schema 13 has added them.
+HISTORY_COLUMNS: Final = ("backup", "unconfirmed")
 #: Views that act as tables, each with its primary key. They accept inserts, but their rows are
 #: stored in a compact (packed) form in internal tables.
 PACKED_TABLES: Final = {

@@ -44,6 +44,11 @@ def test_released_columns_come_first_and_in_their_order(tmp_path):
 #: What 0.4.1 gives for this case.
 #: ``committed_records`` had 14 columns in schema 11.
 JOIN = "select r.*, n.* from (select 7, 8) as n left join committed_records as r on false"
+#: ``lifecycle_epochs`` had 14 columns in schema 12, and ``snapshot_runs`` had 6.
+NO_ROW = "from (select 7) as n left join lifecycle_epochs as e on false"
+EPOCHS = f"select e.*, n.* {NO_ROW}"
+BOTH = f"select e.*, r.*, n.* {NO_ROW} left join committed_records as r on false"
+NESTED = f"select * from (select e.*, s.*, n.* {NO_ROW} left join snapshot_runs as s on false)"
 HISTORY = ["pay", 0, 1, "aborted", "2026-12-26T12:50:08.110113608Z", 0, 0]
 
 
@@ -64,6 +69,13 @@ HISTORY = ["pay", 0, 1, "aborted", "2026-12-26T12:50:08.110113608Z", 0, 0]
         ),
         ({"sql": JOIN}, [[*[None] * 14, 7, 8]], True),
         ({"sql": JOIN}, [[*[None] * 14, 7, 9]], False),
+        ({"sql": EPOCHS}, [[*[None] * 14, 7]], True),
+        ({"sql": EPOCHS}, [[*[None] * 14, 8]], False),
+        ({"sql": EPOCHS}, [[*[None] * 16, 7]], True),
+        ({"sql": EPOCHS}, [[*[None] * 15, 1, 7]], False),
+        *(({"sql": BOTH}, [[*[None] * width, 7]], True) for width in (28, 30, 32)),
+        ({"sql": NESTED}, [[*[None] * 20, 7]], True),
+        ({"sql": f"select e.backup, n.* {NO_ROW}"}, [[7]], False),
         ({"sql": "select *\nFROM (select 'pay', 'new')"}, [["pay"]], True),
         (
             {"sql": "select transactional_id, state from (select * from transactions)"},

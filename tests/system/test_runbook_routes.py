@@ -111,7 +111,7 @@ def test_a_trial_cannot_reach_the_original_and_keeps_its_retention(tmp_path, con
     variables = {"dir": "link", "work": str(tmp_path), "config": config, "LOG_DIR": "log"}
     variables |= {"CONFIG_PATH": "broker.json", "LOG_RETENTION_BYTES": "88888888"}
     variables["PATH"] = f"{sys.prefix}/bin:{os.defpath}"
-    script = "\n".join(commands("Try a start on a copy"))
+    script = "\n".join(commands("Start a broker on a copy"))
     script = re.sub(r"19\d+", lambda it: str(port if it[0] == "19000" else free_port()), script)
     words = ["bash", "-c", script.replace("cursus serve", "exec cursus serve")]
     with subprocess.Popen(words, env=variables, stderr=subprocess.PIPE, text=True) as trial:

@@ -125,6 +125,19 @@ class ReferenceScanDirectory(LogDirectory):
             return scan_plain(source, segment, visit, index)
 
 
+class ReducedBatch:
+    """The rows of a batch. It keeps the frames, whose checksums a scan verifies first."""
+
+    def __init__(self, batch):
+        self._rows, self.frames = batch.to_rows(), batch.frames
+
+    def __getattr__(self, name):
+        return getattr(self._rows, name)
+
+    def __len__(self):
+        return len(self._rows)
+
+
 class VectorizedScanDirectory(LogDirectory):
     """Scans by columns, small files too, and reduces every batch before it is visited."""
 
@@ -138,7 +151,7 @@ class VectorizedScanDirectory(LogDirectory):
     ) -> SegmentScan:
         def reduced(batch: RecordBatch) -> None:
             assert visit is not None
-            visit(batch.to_rows())
+            visit(ReducedBatch(batch))
 
         with self.open(segment.path) as source:
             several = TUNINGS if segment.size < 10_000 else LARGER

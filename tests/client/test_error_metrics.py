@@ -15,6 +15,7 @@ from cursus.testing import Broker
 Name = Enum("Name", {"BILLS": "bills", "MAIL": "mail", "WORKER": "worker"}, type=str)
 
 
+@pytest.mark.slow
 def test_only_a_failed_call_counts_as_an_error(tmp_path, caplog):
     with Broker(tmp_path / "logs") as broker, Client(broker.address) as client:
         client.create_topic(Name.BILLS, 2)

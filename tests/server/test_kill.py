@@ -199,6 +199,7 @@ class Load:
             assert len(sequences_by_producer.get(name, ())) >= last, f"{name}: {last} acknowledged"
 
 
+@pytest.mark.slow
 def test_a_killed_broker_keeps_its_word(
     tmp_path: Path, pytestconfig: pytest.Config, campaign_seed: int
 ) -> None:

@@ -617,6 +617,7 @@ def read_first_rows(connect, path, sql, count):
         return list(islice(connection.execute(sql), count)), len(reads), len(steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["files", "stored", "one"])
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 @pytest.mark.parametrize(

@@ -283,6 +283,7 @@ def replace_with_night_3(site):
         cursus_main([*map(str, words), "--archive", str(site.folder / "old")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restore", [replace_with_night_3, lambda site: site.roll_back(3)])
 def test_commits_that_a_restore_has_abandoned_never_pass(site, restore):
     site.act(("billing", [31, 32]))
@@ -319,6 +320,7 @@ def test_abandoned_commits_that_nothing_disproves_are_marked_and_prove_no_loss(s
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "abandoned",
     [
@@ -364,6 +366,7 @@ def destroy_without_list(site, number):
     (site.night(number) / layout.CHECKSUM_LIST).unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])  # a file that is only compared, and one that is decoded
 @pytest.mark.parametrize(
     "damage",
@@ -400,6 +403,7 @@ def test_archives_and_earlier_series_serve_too_and_a_broken_archive_is_named(sit
     assert (decoded, site.rows(COMMITS)) == ([], ALL_COMMITS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["read_listed_digests", "hash_files", "scan_segment"])
 def test_a_nightly_run_may_rename_and_delete_backups_meanwhile(site, monkeypatch, moment):
     original = getattr(reading, moment)

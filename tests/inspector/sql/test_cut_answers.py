@@ -86,6 +86,7 @@ def test_a_loss_elsewhere_gets_no_note():
         )
 
 
+@pytest.mark.slow
 def test_a_loss_in_the_other_database_is_named():
     found = run_named_query(
         database(), "backup_offsets", backup=str(database("__consumer_offsets/*.log"))

@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from contextlib import contextmanager
 from functools import lru_cache
+from importlib import import_module
 from pathlib import Path
 
 from campaigns.incidents import invariants
@@ -85,6 +86,8 @@ def deny_reading(work, paths, mode=0):
         path.chmod(mode)
     try:
         if as_root:
+            # The verdict imports this late, when Python's own library may be closed to us.
+            import_module("inspect_db.sources.archives")
             os.seteuid(NOBODY)
         yield
     finally:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import pytest
 from support.fixture_cases import FIXTURES
+from support.sampling import LARGE
 
 from cursus.replay import verdict_text
 from inspect_db import fixtures
@@ -112,7 +113,14 @@ MUST_NOT: dict[str, Callable[[CaseResult], bool]] = {
 }
 
 
-@pytest.mark.parametrize("fixture", FIXTURES, ids=lambda fixture: fixture.name)
+@pytest.mark.parametrize(
+    "fixture",
+    [
+        pytest.param(it, marks=pytest.mark.slow if it.name.startswith(LARGE) else ())
+        for it in FIXTURES
+    ],
+    ids=lambda fixture: fixture.name,
+)
 def test_the_inspector_says_what_the_case_says(fixture: fixtures.Fixture) -> None:
     outcome = check(fixture.folder, MUST_NOT)
     assert not outcome.differences, "\n".join(outcome.differences)

@@ -24,7 +24,6 @@ KNOWN_SEEDS = {
 }
 
 
-@pytest.mark.smoke
 @pytest.mark.sample(every=6)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_answer_is_true(part: int) -> None:

@@ -59,7 +59,6 @@ REQUIRED_EVENTS = {
 }
 
 
-@pytest.mark.smoke
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_no_seed_breaks_an_invariant(block: int) -> None:

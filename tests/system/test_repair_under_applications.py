@@ -206,6 +206,25 @@ def test_a_consumer_without_proof_of_its_offset_outlasts_a_restart_but_no_recove
             assert ("wait until the operator" in str(raised.value)) == bool(consumer.inner.group)
 
 
+def test_a_consumer_notices_a_second_recovery(site):
+    """It knows only a record that both recoveries write alike, and the offsets after it move."""
+    site.send("first", ["lost", "one", "two", "three"])
+    site.commit("idle", "first", 2)
+    damage(site, "first", b"lost")
+    site.take(site.ask())
+    site.run("systemctl stop cursus")
+    site.send("first", ["bad"])
+    damage(site, "first", b"bad")
+    site.run("systemctl start cursus")
+    with ExitStack() as stack:
+        consumer = open_consumer(stack, site, "first", start="latest")
+        with pytest.raises(TimeoutError):
+            consumer.get(0.3)
+        recover(site, before_start=lambda: site.send("first", ["new", "newer"]))
+        with pytest.raises(NotFound, match="was deleted or truncated"):
+            consumer.get(30)
+
+
 def test_compaction_is_no_recovery_and_a_new_group_restores_its_last_commit(site):
     site.create("state", cleanup_policy="compact")
     site.send("state", ["cold"])

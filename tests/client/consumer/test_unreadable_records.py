@@ -105,6 +105,18 @@ def test_the_error_names_the_record_and_a_retry_gets_it_after_the_repair(
         assert values == ["value-1-0", "value-1-1", "value-1-2"]
 
 
+def test_an_error_is_not_raised_if_its_cause_ends_while_records_are_buffered(
+    client, tmp_path, caplog
+):
+    fill(client, partitions=1)
+    change(tmp_path, 0, b"value-0-2", b"value-0-X")
+    with Consumer(client, "t") as consumer:
+        wait_for(lambda: "offset 2 of topic t" in caplog.text)  # the second fetch has failed
+        time.sleep(0.05)
+        change(tmp_path, 0, b"value-0-X", b"value-0-2")
+        assert [consumer.get(timeout=30).offset for _ in range(3)] == [0, 1, 2]
+
+
 def test_a_retry_without_a_pause_of_its_own_waits(client, tmp_path, monkeypatch):
     monkeypatch.setattr(read_errors, "_PAUSE_SECONDS", 3600)
     fill(client, partitions=1)

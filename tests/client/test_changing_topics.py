@@ -113,7 +113,7 @@ def test_a_consumer_that_has_read_nothing_notices_a_new_log_too(broker):
         async with behind_proxy(broker) as (client, proxy, other):
             await fill(other, 3, "old")
             async with Consumer(client, "t", start="latest") as consumer:
-                await until(lambda: consumer._partition_states[0].last_fingerprint)
+                await until(lambda: consumer._partition_states[0].identity.last_fingerprint)
                 proxy.stalled = True
                 proxy.cut_all()
                 await replace(other, "create again")

@@ -48,7 +48,7 @@ from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.lost_commits import LostCommits
 from cursus.client.consumer.membership import Membership
-from cursus.client.consumer.partition_state import PartitionState
+from cursus.client.consumer.partition_state import LogIdentity, PartitionState
 from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
 from cursus.client.consumer.warnings import (
     describe_other_members,
@@ -533,7 +533,9 @@ class Consumer:
                 self._begin_partition(log_offsets, committed)
             elif committed > max(state.position, state.committed):
                 state.seek(committed)  # another member has read records in the meantime
-            self._partition_states[partition].unstored_commit = self._initial_offsets.get(partition)
+            self._partition_states[partition].identity.unstored_commit = self._initial_offsets.get(
+                partition
+            )
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
@@ -612,7 +614,7 @@ class Consumer:
             it for it in self._partition_states.values() if it.committed and it.partition in lost
         ]
         check = self._fetcher.truncation_check
-        if any(state.last_fingerprint is None for state in states):
+        if any(state.identity.last_fingerprint is None for state in states):
             raise check.make_error()
         if states:
             await run_pipelined(check.check, states)
@@ -655,7 +657,7 @@ class Consumer:
             )
             log.warning("%s", text)
         end = log_offsets.latest if self._until_end else None
-        self._start_fetcher(PartitionState(partition, position, end, log_offsets))
+        self._start_fetcher(PartitionState(partition, position, end, LogIdentity(log_offsets)))
 
     def _start_fetcher(self, state: PartitionState) -> None:
         state.last_response_time = asyncio.get_running_loop().time()

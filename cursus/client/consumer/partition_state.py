@@ -19,27 +19,38 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from cursus.client.batches import FetchedPage, Fingerprint, Record
 from cursus.client.errors import CursusError
 from cursus.client.network.responses import PartitionOffsets
 
 
-class PartitionState:
-    """The progress in one partition. The docstring of the module explains the offsets.
+@dataclass(slots=True)
+class LogIdentity:
+    """What a consumer knows about the log of a partition, to notice if that log is replaced.
 
-    ``first_seen`` has the offsets of the log when the consumer got the partition.
+    :mod:`cursus.client.consumer.truncation_check` compares it with the log at the broker.
     """
 
+    #: The offsets of the log when the consumer got the partition.
+    first_seen: PartitionOffsets
+    #: Identifies the last fetched record.
+    last_fingerprint: Fingerprint | None = None
+    #: The offset before the first fetch, if its record was missing or damaged at the time.
+    gap_offset: int | None = None
+    #: The first offset of a new group, until the broker has accepted it as a commit.
+    unstored_commit: int | None = None
+
+
+class PartitionState:
+    """The progress in one partition. The docstring of the module explains the offsets."""
+
     def __init__(
-        self,
-        partition: int,
-        position: int,
-        stop_offset: int | None = None,
-        first_seen: PartitionOffsets | None = None,
+        self, partition: int, position: int, stop_offset: int | None, identity: LogIdentity
     ) -> None:
         self.partition = partition
-        self.first_seen = first_seen or PartitionOffsets(partition, 0, 0, 0, 0)
+        self.identity = identity
         self.processed = self.position = self.committed = position
         self.fetch_offset = self.scanned_offset = position
         #: The position up to which this consumer has committed. Unlike ``committed``, it does not
@@ -55,13 +66,7 @@ class PartitionState:
         #: Why the next records could not be fetched; see :mod:`cursus.client.consumer.read_errors`.
         self.error: CursusError | None = None
         self._error_cleared = asyncio.Event()
-        self._awaits_first_page = position < self.first_seen.latest
-        #: Identifies the last fetched record, so that a truncated or recreated log is noticed.
-        self.last_fingerprint: Fingerprint | None = None
-        #: The offset before the first fetch, if its record was missing or damaged at the time.
-        self.gap_offset: int | None = None
-        #: The first offset of a new group, until the broker has accepted it as a commit.
-        self.unstored_commit: int | None = None
+        self._awaits_first_page = position < identity.first_seen.latest
         #: The records of the open page that the application has not received.
         self.undelivered: Iterator[Record] = iter(())
         #: The offset after the last fetched record that is meant for the application.
@@ -71,15 +76,12 @@ class PartitionState:
 
     def restart(self) -> PartitionState:
         """Return a state that begins at the committed offset, and knows the same about the log."""
-        state = PartitionState(self.partition, self.committed, self.stop_offset, self.first_seen)
-        state.last_fingerprint, state.gap_offset = self.last_fingerprint, self.gap_offset
-        state.unstored_commit = self.unstored_commit
-        return state
+        return PartitionState(self.partition, self.committed, self.stop_offset, self.identity)
 
     @property
     def stored_commit(self) -> int:
         """The least offset that the group must have at the broker."""
-        return 0 if self.committed == self.unstored_commit else self.committed
+        return 0 if self.committed == self.identity.unstored_commit else self.committed
 
     @property
     def has_batch(self) -> bool:
@@ -127,7 +129,7 @@ class PartitionState:
         if (records_end := page.find_records_end(self.stop_offset)) is not None:
             self._records_end = records_end
             self._pages.append(page)
-        self.last_fingerprint, self.gap_offset = page.last_fingerprint, None
+        self.identity.last_fingerprint, self.identity.gap_offset = page.last_fingerprint, None
         self.skip_to(page.next_offset)
 
     def skip_to(self, offset: int) -> None:

@@ -80,7 +80,9 @@ class TruncationCheck:
 
     async def check(self, state: PartitionState) -> None:
         """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
-        if state.last_fingerprint is None and not (state.fetch_offset and state.was_requested):
+        if state.identity.last_fingerprint is None and not (
+            state.fetch_offset and state.was_requested
+        ):
             return  # no record can be skipped, or the consumer has only just seen the log
         await self.check_end(state)
         if not await self._may_continue(state):
@@ -88,7 +90,7 @@ class TruncationCheck:
         await self.check_topic()
 
     async def _may_continue(self, state: PartitionState) -> bool:
-        if (last := state.last_fingerprint) is None:
+        if (last := state.identity.last_fingerprint) is None:
             return not await self._has_sign_of_new_log(state)
         # A record that keeps its offset proves nothing about the offsets after it.
         covers_position = last.offset + 1 >= state.scanned_offset
@@ -104,14 +106,14 @@ class TruncationCheck:
         ):
             return False
         self.has_seen_recovery = True
-        if state.last_fingerprint is last:
-            state.last_fingerprint = current
+        if state.identity.last_fingerprint is last:
+            state.identity.last_fingerprint = current
         return True
 
     async def _has_sign_of_new_log(self, state: PartitionState) -> bool:
         """Is there a change that no restart, retention or compaction can have made?"""
-        partition, seen, last = state.partition, state.first_seen, state.last_fingerprint
-        gap, commit = state.gap_offset, state.stored_commit
+        partition, identity, commit = state.partition, state.identity, state.stored_commit
+        seen, last, gap = identity.first_seen, identity.last_fingerprint, identity.gap_offset
         for item in await self._list_offsets(state):
             if item.earliest < seen.earliest or item.leo < min(seen.latest, state.fetch_offset):
                 return True
@@ -166,18 +168,18 @@ class TruncationCheck:
         earlier one shows only whether there was a recovery.
         """
         await self.check(state)
-        start, seen = state.fetch_offset, state.first_seen
-        if not start or state.last_fingerprint is not None:
+        start, seen = state.fetch_offset, state.identity.first_seen
+        if not start or state.identity.last_fingerprint is not None:
             return
         earlier = (start - 1 - 2**power for power in range(start.bit_length()))
         others = (seen.latest - 1, *earlier, seen.earliest)
         found = await self.read_fingerprint(state.partition, start - 1)
         if found is None and start <= seen.latest:
-            state.gap_offset = start - 1
+            state.identity.gap_offset = start - 1
         for offset in dict.fromkeys(others):
             if found is None and seen.earliest <= offset < seen.latest:
                 found = await self.read_fingerprint(state.partition, offset)
-        state.last_fingerprint = state.last_fingerprint or found
+        state.identity.last_fingerprint = state.identity.last_fingerprint or found
 
     async def check_topic(self) -> None:
         """Check only that the topic exists and has not been truncated.
@@ -204,7 +206,7 @@ class TruncationCheck:
 
     async def check_end(self, state: PartitionState) -> None:
         """Check only the end of the log, which reads no record."""
-        last = state.last_fingerprint
+        last = state.identity.last_fingerprint
         if last is not None:
             for item in await self._list_offsets(state):
                 if item.leo <= last.offset:  # leo: log end offset

@@ -12,7 +12,7 @@ from support.manual_examples import find_example
 from support.operator_site import make_names
 
 from cursus.client import NotFound, sync
-from cursus.client.consumer import consumer as consumer_module
+from cursus.client.consumer import lost_commits
 
 pytestmark = pytest.mark.slow
 GROUPS = ("asyncio", "blocking")
@@ -259,7 +259,7 @@ def test_compaction_is_no_recovery_and_a_new_group_restores_its_last_commit(site
 
 def test_a_member_does_not_reread_the_partition_of_another_after_a_recovery(site, monkeypatch):
     """In group ``both``, the other member comes back. In the others, it has ended."""
-    monkeypatch.setattr(consumer_module, "_LATE_MEMBER_SECONDS", 6, raising=False)
+    monkeypatch.setattr(lost_commits, "_LATE_MEMBER_SECONDS", 6)
     site.create("two", partitions=2)
     for partition in 0, 1:
         site.send("two", ["old"], partition=partition)

@@ -1,0 +1,254 @@
+"""Decide which partitions a consumer reads, and at which offsets it begins.
+
+A consumer without a group has an :class:`OwnAssignment`: the partitions that the application has
+chosen, or all. A member of a group has a :class:`GroupAssignment`, which follows the broker.
+
+Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70 and 82.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Literal
+
+from cursus.client.consumer.commits import Committer
+from cursus.client.consumer.fetcher import Reset
+from cursus.client.consumer.lost_commits import LostCommits
+from cursus.client.consumer.membership import Membership
+from cursus.client.consumer.partitions import Partitions
+from cursus.client.consumer.subscription import Subscription
+from cursus.client.consumer.truncation_check import TruncationCheck
+from cursus.client.consumer.warnings import (
+    describe_other_members,
+    pattern_warning,
+    unread_partitions_warning,
+)
+from cursus.client.errors import CursusError, NotFound
+from cursus.client.network.requests import run_pipelined
+from cursus.client.network.responses import PartitionOffsets
+from cursus.formats.topic_pattern import is_pattern
+
+log = logging.getLogger("cursus.client")
+
+Start = Literal["earliest", "latest"]
+#: Called with the revoked and the gained partitions.
+OnRebalance = Callable[[Sequence[int], Sequence[int]], object]
+#: For this long, the creator of a group applies its start also to partitions that it gains later.
+_NEW_GROUP_SECONDS: Final = 10.0
+
+
+def _start_offset(log_offsets: PartitionOffsets, start: Start | int | Mapping[int, int]) -> int:
+    """Return the first offset to read in a partition, for a consumer without a group."""
+    if isinstance(start, Mapping):
+        start = start.get(log_offsets.partition, "earliest")
+    if isinstance(start, int):
+        return start
+    return log_offsets.latest if start == "latest" else log_offsets.earliest
+
+
+class OwnAssignment:
+    """The partitions of a consumer without a group."""
+
+    def __init__(self, subscription: Subscription, partitions: Partitions) -> None:
+        self._subscription = subscription
+        self._partitions = partitions
+
+    async def start(
+        self, chosen: Iterable[int] | None, start: Start | int | Mapping[int, int]
+    ) -> None:
+        """Start fetching the chosen partitions (default: all)."""
+        client, topic = self._subscription.client, self._subscription.topic
+        offsets = {item.partition: item for item in await client.offsets(topic)}
+        for partition in offsets if chosen is None else chosen:
+            if partition not in offsets:
+                text = f"{self._subscription.topic_name} has no partition {partition!r}"
+                raise NotFound(text, code="partition_not_found", host=str(client.address))
+            if partition not in self._partitions.states:
+                self._partitions.begin(offsets[partition], _start_offset(offsets[partition], start))
+
+    async def handle_partition_count(self, count: int) -> None:
+        """Read the new partitions of the topic from their beginning."""
+        if count > len(self._partitions.states) and not self._subscription.until_end:
+            await self.start(None, "earliest")
+
+
+class GroupAssignment:
+    """The partitions of a group's member, with its membership and its commits.
+
+    ``commit`` is the interval of automatic commits. ``on_failure`` is called with the error that
+    ends the membership.
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        partitions: Partitions,
+        check: TruncationCheck,
+        *,
+        reset: Reset,
+        commit: float | None,
+        heartbeat: float,
+        on_rebalance: OnRebalance | None,
+        on_failure: Callable[[BaseException], None],
+    ) -> None:
+        assert subscription.group is not None
+        self._subscription = subscription
+        self._partitions = partitions
+        self._states = partitions.states
+        self._reset_policy = reset
+        self._on_rebalance = on_rebalance
+        self.membership = Membership(
+            subscription.client,
+            subscription.topic,
+            subscription.group,
+            heartbeat,
+            before_join=self._check_before_join,
+            on_assignment=self._apply_assignment,
+            on_failure=on_failure,
+        )
+        self.committer = Committer(subscription, self.membership, self._states, commit)
+        self._lost_commits = LostCommits(
+            subscription, self._states, check, self.membership, self.committer
+        )
+        self._start: Start | None = None
+        #: The first offsets of a group that this consumer has created, until they are committed.
+        self._initial_offsets: dict[int, int] = {}
+        self._new_group_deadline = 0.0
+        #: The number of the topic's partitions that the group reads.
+        self._partition_count = 0
+        self._has_warned_of_waiting = False
+
+    async def start(self, start: Start | None) -> None:
+        """Join the group. A new group begins at ``start``, or else as the reset policy says."""
+        self._start = start
+        await self.membership.start(wait_for_creator=start == "latest")
+
+    async def handle_partition_count(self, count: int) -> None:
+        """Warn if the topic has partitions that the group does not read."""
+        subscription, group_count = self._subscription, count
+        assert subscription.group is not None
+        if count > len(self.membership.assignment.partitions):
+            group = await subscription.client.group(subscription.group)
+            group_count = min(count, group.partition_count)
+            if group_count < count:
+                log.warning("%s", unread_partitions_warning(group, subscription.topic_name, count))
+        self._partition_count = group_count
+
+    async def warn_of_pattern(self) -> None:
+        """Warn if the group is on a pattern, of which a consumer reads only one topic."""
+        with suppress(CursusError):  # the membership reports a lost broker or a deleted group
+            group = await self.membership.fetch_status()
+            if is_pattern(group.topic_name):
+                log.warning("%s", pattern_warning(group, self._subscription.topic_name))
+
+    def list_held_by_others(self) -> tuple[int, ...]:
+        """Return the partitions of the topic that the group has assigned to other members."""
+        if not self._partition_count:
+            return ()
+        own = self.membership.assignment.partitions
+        return tuple(sorted(set(range(self._partition_count)).difference(own)))
+
+    def warn_of_waiting(self) -> None:
+        """Warn once if a read to the end cannot begin, because this member has no partition."""
+        subscription = self._subscription
+        if not subscription.until_end or self._states or self._has_warned_of_waiting:
+            return
+        if (held := self.list_held_by_others()) and not self.membership.assignment.partitions:
+            self._has_warned_of_waiting = True
+            others = describe_other_members(subscription.group_name, subscription.topic_name, held)
+            log.warning("%s; waiting until one becomes free", others)
+
+    async def _check_before_join(self) -> None:
+        await self._lost_commits.check_before_join()
+
+    async def _list_log_offsets(self) -> list[PartitionOffsets]:
+        return await self._subscription.client.offsets(self._subscription.topic)
+
+    async def _apply_assignment(self, partitions: Sequence[int], is_new_group: bool) -> None:
+        """Read the partitions that the group has assigned."""
+        if self._subscription.is_closed:
+            return
+        self._lost_commits.remember()
+        revoked = [partition for partition in self._states if partition not in partitions]
+        await self._partitions.stop_fetching(revoked)
+        self._partitions.remove(revoked)
+        gained = [partition for partition in partitions if partition not in self._states]
+        # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
+        if is_new_group:
+            commits = await self._prepare_new_group(partitions)
+        else:
+            commits = await self._subscription.fetch_committed(partitions)
+        await self._lost_commits.restore(commits)
+        commits |= await self._commit_first_offsets(commits)
+        has_commit = any(commits.values())
+        all_log_offsets = await self._list_log_offsets() if gained or not has_commit else []
+        uncommitted = [
+            all_log_offsets[n] for n in gained if n < len(all_log_offsets) and not commits[n]
+        ]
+        for partition in await self._lost_commits.wait_for_late_members(uncommitted):
+            gained.remove(partition)
+            del commits[partition]
+        if not has_commit and len(partitions) < len(all_log_offsets):
+            await self._lost_commits.remember_logs(all_log_offsets)
+        for partition, committed in commits.items():
+            state = self._states.get(partition)
+            if state is None:
+                if partition < len(all_log_offsets):
+                    log_offsets = all_log_offsets[partition]
+                else:  # a group on a pattern can have more partitions than one of its topics
+                    log_offsets = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
+                self._partitions.begin(log_offsets, committed)
+            elif committed > max(state.position, state.committed):
+                state.seek(committed)  # another member has read records in the meantime
+            self._states[partition].identity.unstored_commit = self._initial_offsets.get(partition)
+        if self._on_rebalance is not None and (revoked or gained):
+            result = self._on_rebalance(revoked, gained)
+            if isinstance(result, Coroutine):
+                result.close()
+                log.warning("on_rebalance was not run: it must be a plain function, not async def")
+        self._partitions.on_change()
+
+    def _choose_first_offset(self, log_offsets: PartitionOffsets) -> int:
+        """Return the offset at which a new group begins in a partition."""
+        if self._start is not None:
+            return log_offsets.latest if self._start == "latest" else log_offsets.earliest
+        # For the cursus-client wrappers, a new group begins at offset 0. If that offset is gone,
+        # the reset policy applies. With "error", the first fetch raises the error.
+        if log_offsets.earliest == 0 or self._reset_policy == "error":
+            return 0
+        return _start_offset(log_offsets, self._reset_policy)
+
+    async def _prepare_new_group(self, partitions: Sequence[int]) -> dict[int, int]:
+        """Choose the first offsets of all partitions, and return the committed ones of these.
+
+        The requests share a round trip, because a member that joins before the commit fences it.
+        """
+        requests: list[Callable[[], Coroutine[Any, Any, Any]]] = [
+            partial(self._subscription.fetch_committed, partitions),
+            self._list_log_offsets,
+        ]
+        commits, logs = await run_pipelined(lambda request: request(), requests)
+        self._initial_offsets = {item.partition: self._choose_first_offset(item) for item in logs}
+        self._new_group_deadline = asyncio.get_running_loop().time() + _NEW_GROUP_SECONDS
+        return dict(commits)
+
+    async def _commit_first_offsets(self, commits: Mapping[int, int]) -> dict[int, int]:
+        """Commit and return the start offsets of a new group, which would otherwise begin at 0.
+
+        If another member has joined meanwhile, the next join tries again.
+        """
+        is_recent = asyncio.get_running_loop().time() < self._new_group_deadline
+        self._initial_offsets = {
+            partition: offset
+            for partition, offset in self._initial_offsets.items()
+            if not commits.get(partition) and (is_recent or partition in self._states)
+        }
+        owned = {key: offset for key, offset in self._initial_offsets.items() if key in commits}
+        if not any(owned.values()) or await self.committer.commit_after_join(owned):
+            for partition in owned:  # after a recovery, these offsets could mean other records
+                del self._initial_offsets[partition]
+        return owned

@@ -1,0 +1,208 @@
+"""Commit the offsets of a group's member: on request, at intervals, and at the close.
+
+The broker refuses a commit if the group has changed, or if it has restarted. The member is then
+*fenced*. It joins again, and commits those partitions that are still its own.
+
+Source: docs/spec/wire-v2.md, sections 8.4 and 8.5.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from cursus.client.consumer.membership import Membership
+from cursus.client.consumer.partition_state import PartitionState
+from cursus.client.consumer.subscription import Subscription
+from cursus.client.errors import CommitFenced, CursusError, Fenced, NotAccepted, OutcomeUnknown
+
+log = logging.getLogger("cursus.client")
+
+#: Maximum number of offsets in one commit.
+_MAX_COMMIT_OFFSETS: Final = 1024
+#: Maximum number of rejoins for one commit, if the group keeps changing.
+_MAX_REJOINS: Final = 5
+#: The shortest pause between two looks for offsets to commit, while there are none.
+_IDLE_COMMIT_SECONDS: Final = 0.05
+
+
+class Committer:
+    """Commits the offsets of one member. ``states`` is a live view of its partitions.
+
+    ``interval`` is the time between automatic commits, or ``None`` if the application commits.
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        membership: Membership,
+        states: Mapping[int, PartitionState],
+        interval: float | None,
+    ) -> None:
+        self.interval = interval
+        self.requested = asyncio.Event()
+        self._subscription = subscription
+        self._membership = membership
+        self._states = states
+        #: The offsets that a close has failed to commit.
+        self._failed_commits: dict[int, int] = {}
+
+    async def send(self, offsets: Mapping[int, int], timeout: float | None) -> None:
+        """Send the offsets in chunks. If the member is fenced, request a rejoin and raise."""
+        pairs = sorted(offsets.items())
+        for start in range(0, len(pairs), _MAX_COMMIT_OFFSETS):
+            chunk = dict(pairs[start : start + _MAX_COMMIT_OFFSETS])
+            counters = self._subscription.client.counters
+            counters["cursus.consumer.commit.count"] += 1
+            # Count this commit as failed until it succeeds.
+            counters["cursus.consumer.commit.failed"] += 1
+            try:
+                await self._membership.commit(chunk, timeout)
+                counters["cursus.consumer.commit.failed"] -= 1
+            except Fenced as error:
+                self._membership.rejoin()
+                raise self._commit_fenced_error(chunk, error) from error
+            for partition, offset in chunk.items():
+                if partition in self._states:
+                    self._states[partition].committed = offset
+                    self._states[partition].settle(offset)
+
+    def _commit_fenced_error(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
+        topic = self._subscription.topic_name
+        text = f"offsets {offsets} of {topic} were not committed: {error.message}"
+        fenced = CommitFenced(text, code=error.code, fields=error.fields, host=error.host)
+        fenced.offsets = offsets
+        return fenced
+
+    async def commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
+        """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned.
+
+        This serves ``commit()``, and leaves the rejoin to the membership's background task. A
+        close has already stopped that task, so it uses :meth:`_commit_last`.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        lost: dict[int, int] = {}
+        for joins in itertools.count():
+            try:
+                await self.send(offsets, deadline - loop.time())
+                break
+            except CommitFenced as error:
+                refusal = error
+            # ``owned`` has the group's committed offset of each partition that is still ours. If
+            # the rejoin fails, it stays empty: all offsets are lost, and the empty retry ends the
+            # loop.
+            owned: dict[int, int] = {}
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    if joins < _MAX_REJOINS and await self._membership.rejoin_and_wait():
+                        owned = await self._fetch_committed_if_owned(offsets)
+            lost |= {
+                partition: offset for partition, offset in offsets.items() if partition not in owned
+            }
+            offsets = {
+                partition: offset
+                for partition, offset in offsets.items()
+                if partition in owned and offset > owned[partition]
+            }
+        if lost:
+            assert isinstance(refusal.__cause__, Fenced)
+            raise self._commit_fenced_error(lost, refusal.__cause__) from refusal.__cause__
+
+    async def _fetch_committed_if_owned(self, partitions: Iterable[int]) -> dict[int, int]:
+        """Return the group's committed offsets for those partitions that this member still owns."""
+        owned = sorted(set(self._membership.assignment.partitions).intersection(partitions))
+        committed = await self._subscription.fetch_committed(owned)
+        for partition in committed.keys() & self._states.keys():
+            state = self._states[partition]
+            state.committed = committed[partition] or state.committed  # see LostCommits.restore()
+        return committed
+
+    async def commit_after_join(self, offsets: Mapping[int, int]) -> bool:
+        """Commit offsets, and return whether the broker has accepted them."""
+        try:
+            await self.send(offsets, None)
+        except CursusError as error:
+            # A regression means that the application has just committed a later offset.
+            if not isinstance(error, CommitFenced) and error.code != "offset_regression":
+                raise
+            return False
+        return True
+
+    def list_automatic(self) -> dict[int, int]:
+        """Return the offsets that the consumer may commit by itself."""
+        return {} if self.interval is None else self.list_processed()
+
+    def list_processed(self) -> dict[int, int]:
+        """Return the offsets after the processed records, where they are not committed."""
+        return {
+            partition: offset
+            for partition, state in self._states.items()
+            if (offset := state.skip_trailing_markers(state.processed)) > state.committed
+        }
+
+    async def commit_periodically(self, seconds: float) -> None:
+        """Commit the processed offsets at this interval, and when ``requested`` is set."""
+        pending: dict[int, int] = {}
+        while True:
+            pause = seconds if pending else max(seconds, _IDLE_COMMIT_SECONDS)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await self.requested.wait()
+            self.requested.clear()
+            pending = self.list_automatic()
+            if not pending:
+                continue
+            try:
+                await self.send(pending, None)
+            except CommitFenced as error:
+                log.warning(
+                    "%s; joining again, to commit those that stay with this member", error.message
+                )
+            except (NotAccepted, OutcomeUnknown) as error:
+                log.warning("offsets %s were not committed, and will be later: %s", pending, error)
+
+    async def commit_until_deadline(self, timeout: float, deadline: float) -> dict[int, int]:
+        """Commit the processed offsets during a close, and return those that have failed."""
+        # Repeat if the reader finishes a record meanwhile, but never retry the same offsets.
+        while (pending := self.list_automatic()) and pending != self._failed_commits:
+            try:
+                if timeout:
+                    async with asyncio.timeout_at(deadline):
+                        await self._commit_last(pending, timeout)
+            except (CursusError, TimeoutError) as error:
+                address, group = self._subscription.client.address, self._subscription.group_name
+                why = str(error) or f"{address} did not respond within {timeout:g} s"
+                log.warning("%s: offsets %s were not committed: %s", group, pending, why)
+            self._failed_commits = {
+                partition: offset
+                for partition, offset in self.list_automatic().items()
+                if pending.get(partition) == offset
+            }
+        return pending
+
+    async def _commit_last(self, offsets: Mapping[int, int], timeout: float) -> None:
+        """Commit the last offsets before leaving the group.
+
+        If the group has changed, join it again first. Then commit only the partitions that this
+        member still owns, unless another member has committed a later offset.
+        """
+        try:
+            await self.send(offsets, timeout)
+        except CommitFenced:
+            await self._membership.join()
+            owned = await self._fetch_committed_if_owned(offsets)
+            await self.send(
+                {
+                    partition: offset
+                    for partition, offset in self.list_automatic().items()
+                    if partition in owned
+                },
+                timeout,
+            )
+            if len(owned) < len(offsets):
+                raise

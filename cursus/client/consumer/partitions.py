@@ -1,0 +1,120 @@
+"""Start and stop reading partitions, and choose the one whose records come next.
+
+:mod:`cursus.client.consumer.assignment` decides which partitions a consumer reads. Each of them has
+a state here, and a task that fetches records into that state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
+
+from cursus.client.consumer.fetcher import Fetcher
+from cursus.client.consumer.partition_state import LogIdentity, PartitionState
+from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
+from cursus.client.consumer.subscription import Subscription
+from cursus.client.consumer.warnings import offset_beyond_end_warning
+from cursus.client.loop_affinity import cancel_and_wait
+from cursus.client.network.responses import PartitionOffsets
+
+log = logging.getLogger("cursus.client")
+
+
+class Partitions:
+    """The partitions that one consumer reads.
+
+    ``spawn_task`` starts a task whose error ends the consumer. ``on_change`` wakes waiting reads.
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        fetcher: Fetcher,
+        spawn_task: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        on_change: Callable[[], object],
+    ) -> None:
+        self.states: dict[int, PartitionState] = {}
+        self.fetch_tasks: dict[int, asyncio.Task[None]] = {}
+        self.read_errors = ReadErrors(self.states.values(), on_change)
+        self.on_change = on_change
+        #: Has the application received uncommitted records of a partition that is now revoked?
+        self.has_revoked_records = False
+        self._subscription = subscription
+        self._fetcher = fetcher
+        self._spawn_task = spawn_task
+
+    def begin(self, log_offsets: PartitionOffsets, position: int) -> None:
+        """Start fetching at ``position``, with a warning if that is beyond the log end."""
+        subscription, partition = self._subscription, log_offsets.partition
+        if position > log_offsets.leo:
+            topic, group = subscription.topic_name, subscription.group_name
+            text = offset_beyond_end_warning(topic, partition, position, log_offsets.latest, group)
+            log.warning("%s", text)
+        end = log_offsets.latest if subscription.until_end else None
+        self._start_fetching(PartitionState(partition, position, end, LogIdentity(log_offsets)))
+
+    def _start_fetching(self, state: PartitionState) -> None:
+        state.last_response_time = asyncio.get_running_loop().time()
+        self.states[state.partition] = state
+        self.fetch_tasks[state.partition] = self._spawn_task(self._fetch(state))
+
+    async def _fetch(self, state: PartitionState) -> None:
+        """Fetch a partition, and continue after an error if the application retries."""
+        while True:
+            try:
+                return await self._fetcher.fetch(state)
+            except RETRYABLE as error:
+                await self.read_errors.report(state, error)
+
+    async def stop_fetching(self, partitions: Iterable[int]) -> None:
+        """Fetch no more records of these partitions."""
+        await cancel_and_wait([self.fetch_tasks.pop(partition) for partition in partitions])
+
+    def remove(self, partitions: Iterable[int]) -> None:
+        """Forget partitions that are no longer fetched, and warn of their uncommitted records."""
+        redelivered = []
+        for partition in partitions:
+            state = self.states.pop(partition)
+            state.discard_buffered()
+            if state.position > state.committed:
+                redelivered.append(partition)
+        if redelivered:
+            self.has_revoked_records = True
+            log.warning(
+                "group %s of %s: partitions %s have moved to another member, which gets their "
+                "uncommitted records again. This consumer can no longer commit them",
+                self._subscription.group_name,
+                self._subscription.topic_name,
+                redelivered,
+            )
+
+    def has_unsettled_records(self) -> bool:
+        """Has the application received records that are neither committed nor taken back?"""
+        return self.has_revoked_records or any(state.has_batch for state in self.states.values())
+
+    async def rewind(self) -> None:
+        """Deliver the uncommitted records again."""
+        self.has_revoked_records = False
+        # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
+        replaced = []
+        for partition, task in list(self.fetch_tasks.items()):
+            state = self.states[partition]
+            if state.position == state.committed:
+                state.settle(state.position)
+                continue
+            state.discard_buffered()
+            replaced.append(task)
+            self._start_fetching(state.restart())
+        await cancel_and_wait(replaced)
+
+    def choose_next(self) -> PartitionState | None:
+        """Return a partition that has buffered records or an error, in round-robin order."""
+        for partition, state in self.states.items():
+            if state.has_pages or (state.error and self.read_errors.is_due(state)):
+                if len(self.states) > 1:
+                    # Move it to the end of the dictionary, so that the others go first next time.
+                    self.states[partition] = self.states.pop(partition)
+                return state
+        return None

@@ -3,11 +3,15 @@
 ``of_server`` is the speed of the client library divided by the speed of plain sockets. The plain
 sockets send prepared frames to the same broker. Both transfer the same records, in batches or pages
 of the same size.
+
+``client reads`` compares each way to read with an earlier release, if ``BASELINE_PYTHON`` is the
+interpreter of its environment. Otherwise it compares this release with itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import statistics
 import subprocess
@@ -15,6 +19,8 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import product
+from pathlib import Path
 from typing import Final
 
 from bench.callers import Caller, all_at_once, command, request
@@ -30,14 +36,19 @@ _VALUE: Final = bytes(200)
 #: Number of records that the producer puts into a batch by default.
 _BATCH: Final = 3972
 _TOPIC: Final = "orders"
+_READ_WORKLOAD: Final = str(Path(__file__).with_name("consumer_workload.py"))
 
 
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of the client library and of ``cursus produce``."""
     ratio = "of_server"
+    ways = product(("asyncio", "blocking"), ("member", "alone"), ("loop", "batches"))
+    read_goals = [Goal(f"{'_'.join(way)}_ratio", at_least=0.95) for way in ways]
     return [
         Benchmark("client produce", produce, [Goal(ratio, at_least=0.7)]),
         Benchmark("client consume", consume, [Goal(ratio, at_least=0.7)]),
+        Benchmark("client reads", partial(compare_reads, 12), read_goals),
+        Benchmark("tenfold client reads", partial(compare_reads, 120), read_goals),
         Benchmark("client one of 64, 2 ms", one_of_64, [Goal(ratio, at_least=0.6)]),
         Benchmark("cursus produce", lines, [Goal("of_producer", at_least=0.5)]),
         Benchmark("client import", imports, [Goal("times_asyncio", at_most=5)]),
@@ -62,8 +73,8 @@ async def _put(count: int, client: Client) -> None:
             await producer.put(_TOPIC, _VALUE)
 
 
-def _frame() -> bytes:
-    head = BatchHead(_TOPIC.encode(), 0, "1")
+def _frame(partition: int = 0) -> bytes:
+    head = BatchHead(_TOPIC.encode(), partition, "1")
     return request(
         Command.PUBLISH, encode_batch(Batch(head, [WireRecord(payload=_VALUE)] * _BATCH))
     )
@@ -135,6 +146,30 @@ def consume(scale: Scale) -> Figures:
         for _ in range(scale.runs):
             pairs.append((seconds(pages), _timed(server, read)))
     return _figures(rounds * _BATCH, pairs)
+
+
+def compare_reads(partitions: int, scale: Scale) -> Figures:
+    """Alternate between this client and the baseline, on partitions of about 60,000 records."""
+    partitions, rounds = (2, 1) if scale.quick else (partitions, 15)
+    with scale.place() as place, served(place / "log_dir") as server:
+        caller = _create(server, partitions)
+        for partition in range(partitions):
+            frame = _frame(partition)
+            for _ in range(rounds):
+                caller.ask(frame)
+
+        def run(python: str) -> Figures:
+            arguments = [f"127.0.0.1:{server.port}", _TOPIC, str(partitions * rounds * _BATCH)]
+            output = subprocess.check_output([python, "-P", _READ_WORKLOAD, *arguments], cwd=place)
+            return dict(json.loads(output))
+
+        baseline = os.environ.get("BASELINE_PYTHON", sys.executable)
+        pairs = [(run(sys.executable), run(baseline)) for _ in range(scale.runs)]
+    figures = {}
+    for name in pairs[0][0]:
+        figures[f"{name}_per_s"] = statistics.median(new[name] for new, _ in pairs)
+        figures[f"{name}_ratio"] = statistics.median(new[name] / old[name] for new, old in pairs)
+    return figures
 
 
 def one_of_64(scale: Scale) -> Figures:

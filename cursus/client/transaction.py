@@ -47,6 +47,7 @@ from cursus.client.errors import (
     low_disk_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration
+from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network import responses
 from cursus.client.network.connection import BrokerConnection
 from cursus.client.network.requests import (
@@ -165,6 +166,7 @@ class Transaction:
         self._has_own_offsets = False
         self._lock = asyncio.Lock()
         self._lazy_connection: LazyConnection | None = None
+        self._loop_pauses = LoopPauses()
         self._steps: list[_Step] = []
         #: The number of steps that were sent in this epoch.
         self._sent_step_count = 0
@@ -285,6 +287,8 @@ class Transaction:
         async with self._lock_for_step():
             self._add_record(topic, value, key, partition)
             await self._send_steps(Attempts(self._client, None), max_pending=_MAX_PENDING_STEPS)
+            if self._loop_pauses.is_due():
+                await self._loop_pauses.pause()
 
     async def send(
         self,

@@ -58,6 +58,7 @@ from cursus.client.errors import (
     convert_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
+from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network.responses import Assignment
 from cursus.client.subclassing import overridable_property
 from cursus.client.transaction import Progress, find_open_transaction
@@ -172,8 +173,13 @@ class Consumer:
             reset=reset,
             on_progress=self._state_changed.set,
         )
+        self._loop_pauses = LoopPauses()
         self._read_partitions = Partitions(
-            self._subscription, self._fetcher, self._spawn_task, self._state_changed.set
+            self._subscription,
+            self._fetcher,
+            self.cursor,
+            self._spawn_task,
+            self._state_changed.set,
         )
         self._partition_states = self._read_partitions.states
         #: One of these two decides which partitions are read.
@@ -353,7 +359,7 @@ class Consumer:
         self._stop_delivering()
 
     def _stop_delivering(self) -> None:
-        self.cursor.partition_state = None
+        self._read_partitions.end_turn()
         self._state_changed.set()
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -397,23 +403,33 @@ class Consumer:
         # Calling take() and current_task() for each record would make the loop a fifth slower.
         cursor = self.cursor
         state = cursor.unprocessed_partition
-        iterating_coroutine = cursor.iterating_coroutine
         if (
             state is cursor.partition_state
-            and state
-            and iterating_coroutine is not None
-            and iterating_coroutine.cr_running
+            and state is not None
+            and cursor.iterating_coroutine is not None
+            and cursor.iterating_coroutine.cr_running
         ):
             # An exception from before this record must not prevent its commit at the close.
             if exception() is not None:
                 cursor.commit_tracker.earlier_exceptions.note_reader()
-            for next_record in state.undelivered:
-                state.processed = state.position
-                state.position = next_record.offset + 1
-                return next_record
+            # Look at the clock only every few records. Their offsets are the cheapest counter.
+            if state.position < cursor.next_clock_position or self._may_read_on(state.position):
+                for record in state.undelivered:
+                    state.processed = state.position
+                    state.position = record.offset + 1
+                    return record
+        return await self._read_next()
+
+    async def _read_next(self) -> Record:
+        """Serve ``async for`` where its fast path does not apply."""
+        cursor = self.cursor
+        cursor.next_clock_position = 0
         self._affinity.check_call()
         task = asyncio.current_task(self._loop)
-        while (record := cursor.take(task or introspection.current_context())) is None:
+        reader = task or introspection.current_context()
+        if self._loop_pauses.is_due():
+            await self._pause_reader(reader)
+        while (record := cursor.take(reader)) is None:
             if not await self.ready():
                 raise StopAsyncIteration
         if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
@@ -428,6 +444,8 @@ class Consumer:
         """
         self._affinity.check_call()
         reader = asyncio.current_task(self._loop) or introspection.current_context()
+        if self._loop_pauses.is_due():
+            await self._pause_reader(reader)
         while (record := self.cursor.take(reader)) is None:
             if not await self.ready(timeout):
                 raise consumer_ended_error()
@@ -443,6 +461,8 @@ class Consumer:
         max_records = read_max_records(max_records)
         self._affinity.check_call()
         reader = asyncio.current_task(self._loop) or introspection.current_context()
+        if self._loop_pauses.is_due():
+            await self._pause_reader(reader)
         while (records := self.cursor.take_many(reader, max_records)) is None:
             if not await self.ready(timeout):
                 return ()
@@ -453,12 +473,24 @@ class Consumer:
         self._affinity.check_call()
         self.cursor.request_more(reader := introspection.current_context())
         while await self.ready():
+            self._read_partitions.extend_turn()
             page = Page(self.cursor, reader)
             # Creating the page may start a search for the thread that has submitted this read. In
             # that case, go round again, so that ready() waits for the search.
             if not self.cursor.commit_tracker.is_search_pending:
                 return page
         return None
+
+    def _may_read_on(self, position: int) -> bool:
+        """May ``async for`` continue without a pause? Also note where it must ask again."""
+        free_calls = self._loop_pauses.count_free_calls()
+        self.cursor.next_clock_position = position + free_calls
+        return free_calls > 0
+
+    async def _pause_reader(self, reader: introspection.ExecutionContext) -> None:
+        """Let the event loop run before a read takes records, so that a cancellation loses none."""
+        self.cursor.request_more(reader)
+        await self._loop_pauses.pause()
 
     def caller(self) -> object:
         """Return the running task. Only programs written for 0.3.0 need this."""
@@ -477,6 +509,8 @@ class Consumer:
         # to find that thread, which will be responsible for the records.
         if self.cursor.commit_tracker.is_search_pending:
             await self.cursor.commit_tracker.wait_for_search()
+        if not self.wrapped and self._loop_pauses.is_due():
+            await self._loop_pauses.pause()
         if not self._subscription.is_closed:
             try:
                 async with asyncio.timeout(read_seconds("timeout", timeout)):
@@ -504,11 +538,7 @@ class Consumer:
             self._read_partitions.read_errors.retry()
             if self.cursor.has_records:
                 return True
-            if (state := self._read_partitions.choose_next()) is not None:
-                if not state.has_pages:
-                    raise self._read_partitions.read_errors.take(state)
-                state.open_page()
-                self.cursor.partition_state = state
+            if self._read_partitions.begin_turn():
                 return True
             if self._partition_states and all(
                 item.at_end for item in self._partition_states.values()
@@ -658,7 +688,6 @@ class Consumer:
             return
         self._affinity.check_call()
         self._batch_watch.note_abort()
-        self.cursor.abandon()
         await self._read_partitions.rewind()
 
     def rejoin(self) -> None:

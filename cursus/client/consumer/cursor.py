@@ -28,7 +28,7 @@ from itertools import islice
 from operator import length_hint
 from sys import exception
 from types import CoroutineType
-from typing import Any
+from typing import Any, TypeVar
 
 from cursus.arguments import to_number
 from cursus.client import introspection
@@ -36,6 +36,8 @@ from cursus.client.batches import Record
 from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, RecordOwner
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
+
+_Taken = TypeVar("_Taken")
 
 
 class Cursor:
@@ -53,6 +55,7 @@ class Cursor:
         "_reader",
         "commit_tracker",
         "iterating_coroutine",
+        "next_clock_position",
         "partition_state",
         "unprocessed_partition",
     )
@@ -65,6 +68,8 @@ class Cursor:
         #: The coroutine of the task that reads with ``async for``. While it is running, the
         #: consumer knows that the reader has not changed, and bypasses :meth:`take` for speed.
         self.iterating_coroutine: CoroutineType[Any, Any, Any] | None = None
+        #: Where ``async for`` next checks whether it must let the event loop run.
+        self.next_clock_position = 0
         self.commit_tracker = CommitTracker(
             name, lambda: self.has_unprocessed, commits_on_close=commits_on_close
         )
@@ -98,10 +103,7 @@ class Cursor:
             if reader is not self._reader:
                 if not self._change_reader(reader):
                     return None
-                record = self.take(reader)
-                # If the reader is a task that returns the record, some other task will process it.
-                # The tracker finds out which, by watching for the first access to the record.
-                return record and self.commit_tracker.watch_first_use(record)
+                return self._watch_first_take(self.take(reader))
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
         # This method runs for every record, so it repeats mark_processed() instead of calling it.
@@ -124,21 +126,23 @@ class Cursor:
         if reader is not self._reader:
             if not self._change_reader(reader):
                 return None
-            records = self.take_many(reader, limit)
-            return records and self.commit_tracker.watch_first_use(records)
+            return self._watch_first_take(self.take_many(reader, limit))
         self.mark_processed()
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
         state = self.partition_state
         if state is None:
             return None
-        undelivered = state.undelivered
+        discard_count, undelivered = state.discard_count, state.undelivered
         takes_all = limit is None or limit >= length_hint(undelivered)
         records = list(undelivered if takes_all else islice(undelivered, limit))
-        if records:
-            self.unprocessed_partition = state
-            state.position = records[-1].offset + 1
-        return records or None
+        # The loop's thread may have discarded the page meanwhile, and given up its partition. No
+        # call follows this test, so no other thread runs until the records count as unprocessed.
+        if not records or state.discard_count != discard_count:
+            return None
+        self.unprocessed_partition = state
+        state.position = records[-1].offset + 1
+        return records
 
     def _change_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
         """Report a new reader to the commit tracker. Return whether it may take records now.
@@ -153,6 +157,17 @@ class Cursor:
         self.iterating_coroutine = None
         self._reader = reader
         return True
+
+    def _watch_first_take(self, taken: _Taken | None) -> _Taken | None:
+        """Return the first records of a new reader.
+
+        If the reader is a task that returns them, some other task will process them. The tracker
+        finds out which, by watching for the first access to the records.
+        """
+        if taken is None:  # the turn of the partition has just ended, so the next take is the first
+            self._reader = None
+            return None
+        return self.commit_tracker.watch_first_use(taken)
 
     def request_more(self, reader: ExecutionContext | RecordOwner) -> None:
         """Mark the previous records as processed, because ``reader`` asks for more."""

@@ -142,8 +142,8 @@ class SharedPollSource(PollSource):
 
     A long poll would block the other partitions on that connection. So the shared fetcher watches
     the end offsets of all partitions, and wakes this source when there is something to fetch. The
-    source then takes one of a limited number of *fetch slots*, and holds it until the consumer has
-    opened the page. This limits the memory for buffered pages.
+    source then takes one of a limited number of *fetch slots*, which stays taken until the
+    application has read the page. This limits the memory for buffered pages.
     """
 
     def __init__(
@@ -158,7 +158,8 @@ class SharedPollSource(PollSource):
         self._lazy_connection = shared_fetcher.connection
         self._shared_fetcher = shared_fetcher
         self._state = state
-        self._has_slot = False
+        #: The slots of which this source has one.
+        self._slots: asyncio.Semaphore | None = None
         #: How far the partition had been scanned at the last fetch.
         self._last_fetch_offset: int | None = None
 
@@ -181,9 +182,17 @@ class SharedPollSource(PollSource):
         ):
             state.last_response_time = asyncio.get_running_loop().time()
             return False
-        self._has_slot = await shared_fetcher.fetch_slots.acquire()
-        self._last_fetch_offset = scanned
+        end = max(shared_fetcher.end_offsets.get(partition, 0), state.identity.first_seen.latest)
+        slots = shared_fetcher.choose_slots(backlog=end - scanned)
+        await slots.acquire()
+        self._slots, self._last_fetch_offset = slots, scanned
         return True
+
+    def pass_slot_to_page(self) -> None:
+        """Leave the fetch slot to the page that has just been fetched."""
+        assert self._slots is not None
+        slots, self._slots = self._slots, None
+        self._state.call_when_read(slots.release)
 
     async def _forget_cursor(self) -> None:
         """Get a new cursor by changing the member name, because the connection must stay open.
@@ -194,9 +203,9 @@ class SharedPollSource(PollSource):
 
     async def close(self) -> None:
         """Release the fetch slot, so that another partition can fetch."""
-        if self._has_slot:
-            self._has_slot = False
-            self._shared_fetcher.fetch_slots.release()
+        slots, self._slots = self._slots, None
+        if slots is not None:
+            slots.release()
 
 
 class StreamSource:
@@ -349,6 +358,7 @@ class Fetcher:
                     return
                 if await source.acquire_slot():
                     await self._fetch_page(source, state)
+                    source.pass_slot_to_page()
                     await state.wait_for_capacity(1)
         finally:
             await source.close()

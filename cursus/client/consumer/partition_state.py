@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from operator import length_hint
 
 from cursus.client.batches import FetchedPage, Fingerprint, Record
 from cursus.client.errors import CursusError
@@ -69,10 +70,15 @@ class PartitionState:
         self._awaits_first_page = position < identity.first_seen.latest
         #: The records of the open page that the application has not received.
         self.undelivered: Iterator[Record] = iter(())
+        #: How often the fetched records were discarded.
+        self.discard_count = 0
         #: The offset after the last fetched record that is meant for the application.
         self._records_end = position
         self._pages: deque[FetchedPage] = deque()
         self._page_taken = asyncio.Event()
+        self._has_open_page = False
+        #: What to call after the open page and after each waiting one; see :meth:`call_when_read`.
+        self._page_callbacks: deque[Callable[[], object] | None] = deque()
 
     def restart(self) -> PartitionState:
         """Return a state that begins at the committed offset, and knows the same about the log."""
@@ -95,7 +101,7 @@ class PartitionState:
             return False
         if self.stop_offset is None:
             return self._awaits_first_page
-        return self.has_pages or not self.at_end
+        return self.has_records or not self.at_end
 
     async def hold_error(self, error: CursusError) -> None:
         """Store the error of a fetch, and wait for :meth:`clear_error`."""
@@ -129,6 +135,7 @@ class PartitionState:
         if (records_end := page.find_records_end(self.stop_offset)) is not None:
             self._records_end = records_end
             self._pages.append(page)
+            self._page_callbacks.append(None)
         self.identity.last_fingerprint, self.identity.gap_offset = page.last_fingerprint, None
         self.skip_to(page.next_offset)
 
@@ -154,11 +161,35 @@ class PartitionState:
         """Is there a page that has not been opened?"""
         return bool(self._pages)
 
+    @property
+    def has_records(self) -> bool:
+        """Are there fetched records that the application has not received?"""
+        return bool(self._pages) or (self._has_open_page and length_hint(self.undelivered) > 0)
+
     def open_page(self) -> None:
-        """Put the records of the first waiting page into ``undelivered``."""
-        self._page_taken.set()
-        self._awaits_first_page = False
-        self.undelivered = iter(self._pages.popleft().records(self.stop_offset))
+        """Put the records of the first waiting page into ``undelivered``, unless that has some."""
+        self.close_exhausted_page()
+        if not self._has_open_page and self._pages:
+            self._page_taken.set()
+            self._awaits_first_page, self._has_open_page = False, True
+            self.undelivered = iter(self._pages.popleft().records(self.stop_offset))
+
+    def close_exhausted_page(self) -> None:
+        """Free the open page if the application has received all its records."""
+        if self._has_open_page and not length_hint(self.undelivered):
+            self.undelivered, self._has_open_page = iter(()), False
+            self._finish_page()
+
+    def call_when_read(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` when the page that was just added is exhausted or discarded."""
+        if self._pages and self._page_callbacks[-1] is None:
+            self._page_callbacks[-1] = callback
+        else:  # no page was added
+            callback()
+
+    def _finish_page(self) -> None:
+        if (callback := self._page_callbacks.popleft()) is not None:
+            callback()
 
     def seek(self, offset: int) -> None:
         """Continue at another offset, and discard the fetched records."""
@@ -172,6 +203,9 @@ class PartitionState:
 
     def discard_buffered(self) -> None:
         """Discard the fetched records."""
-        self.undelivered = iter(())
+        self.undelivered, self._has_open_page = iter(()), False
+        self.discard_count += 1
         self._pages.clear()
         self._page_taken.set()
+        while self._page_callbacks:
+            self._finish_page()

@@ -2,6 +2,10 @@
 
 :mod:`cursus.client.consumer.assignment` decides which partitions a consumer reads. Each of them has
 a state here, and a task that fetches records into that state.
+
+Partitions with buffered records take *turns* at the cursor. A turn ends with its page, or after a
+short time. So a slow application gets the new record of a quiet partition soon, although each page
+of a backlog takes minutes. The rest of a page waits for the next turn of its partition.
 """
 
 from __future__ import annotations
@@ -9,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any
+from typing import Any, Final
 
+from cursus.client.consumer.cursor import Cursor
 from cursus.client.consumer.fetcher import Fetcher
 from cursus.client.consumer.partition_state import LogIdentity, PartitionState
 from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
@@ -20,6 +25,8 @@ from cursus.client.loop_affinity import cancel_and_wait
 from cursus.client.network.responses import PartitionOffsets
 
 log = logging.getLogger("cursus.client")
+
+_TURN_SECONDS: Final = 0.1
 
 
 class Partitions:
@@ -32,6 +39,7 @@ class Partitions:
         self,
         subscription: Subscription,
         fetcher: Fetcher,
+        cursor: Cursor,
         spawn_task: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         on_change: Callable[[], object],
     ) -> None:
@@ -43,7 +51,10 @@ class Partitions:
         self.has_revoked_records = False
         self._subscription = subscription
         self._fetcher = fetcher
+        self._cursor = cursor
         self._spawn_task = spawn_task
+        self._last_turn: PartitionState | None = None
+        self._turn_timer: asyncio.TimerHandle | None = None
 
     def begin(self, log_offsets: PartitionOffsets, position: int) -> None:
         """Start fetching at ``position``, with a warning if that is beyond the log end."""
@@ -96,6 +107,7 @@ class Partitions:
 
     async def rewind(self) -> None:
         """Deliver the uncommitted records again."""
+        self._cursor.abandon()
         self.has_revoked_records = False
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
@@ -109,10 +121,39 @@ class Partitions:
             self._start_fetching(state.restart())
         await cancel_and_wait(replaced)
 
-    def choose_next(self) -> PartitionState | None:
+    def begin_turn(self) -> bool:
+        """Give the cursor the records of the next partition. Return False if none has any.
+
+        Raises the error of a partition instead, if it is that partition's turn.
+        """
+        self.end_turn()
+        if self._last_turn is not None:
+            self._last_turn.close_exhausted_page()
+        if (state := self._choose_next()) is None:
+            return False
+        if not state.has_records:
+            raise self.read_errors.take(state)
+        state.open_page()
+        self._cursor.partition_state = self._last_turn = state
+        # With a timer, a read needs no clock, and the blocking consumer's turns end too.
+        self._turn_timer = asyncio.get_running_loop().call_later(_TURN_SECONDS, self.end_turn)
+        return True
+
+    def extend_turn(self) -> None:
+        """Let the current turn last until the end of its page."""
+        if self._turn_timer is not None:
+            self._turn_timer.cancel()
+            self._turn_timer = None
+
+    def end_turn(self) -> None:
+        """Make the next read wait for :meth:`begin_turn`."""
+        self.extend_turn()
+        self._cursor.partition_state = None
+
+    def _choose_next(self) -> PartitionState | None:
         """Return a partition that has buffered records or an error, in round-robin order."""
         for partition, state in self.states.items():
-            if state.has_pages or (state.error and self.read_errors.is_due(state)):
+            if state.has_records or (state.error and self.read_errors.is_due(state)):
                 if len(self.states) > 1:
                     # Move it to the end of the dictionary, so that the others go first next time.
                     self.states[partition] = self.states.pop(partition)

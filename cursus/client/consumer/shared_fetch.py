@@ -3,8 +3,9 @@
 The fetcher gives a limited number of partitions a dedicated connection, and uses
 :class:`SharedFetcher` for the rest. A connection carries one long poll at a time, so these
 partitions cannot wait at the broker. Instead, one task polls the end offsets of all partitions, and
-wakes those that have new records. A semaphore limits how many of them fetch at once, which also
-limits the memory for fetched records.
+wakes those that have new records. A limited number of *slots* limits how many of them have a page
+at once, and so the memory for fetched records. Partitions with few new records have slots of their
+own, because a page of a backlog can keep its slot for minutes.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from cursus.wire.frame import Command
 
 #: Maximum number of fetch responses that are in transit or waiting for the application.
 _MAX_PAGES: Final = 16
+#: The same for partitions that are behind by at most ``_SMALL_BACKLOG`` records.
+_MAX_SMALL_PAGES: Final = 8
+_SMALL_BACKLOG: Final = 100
 #: The pause between two polls of the end offsets doubles while no record arrives. The shortest
 #: pause grows with the number of partitions, as the cost of a poll does.
 _MIN_PAUSE_SECONDS: Final = 0.01
@@ -34,16 +38,24 @@ class _Waiter(NamedTuple):
 
 
 class SharedFetcher:
-    """The shared connection, the semaphore for fetches, and the last polled end offsets."""
+    """The shared connection, the slots for fetches, and the last polled end offsets."""
 
     def __init__(self, client: Client, topic: str) -> None:
         self.connection = LazyConnection(client)
-        self.fetch_slots = asyncio.Semaphore(_MAX_PAGES)
+        self._slots = asyncio.Semaphore(_MAX_PAGES)
+        self._small_slots = asyncio.Semaphore(_MAX_SMALL_PAGES)
         self.end_offsets: dict[int, int] = {}
         self._client = client
         self._topic = topic
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
         self._task: asyncio.Task[None] | None = None
+
+    def choose_slots(self, backlog: int) -> asyncio.Semaphore:
+        """Return the slots for a partition that has this many records to fetch."""
+        if backlog > _SMALL_BACKLOG:
+            return self._slots
+        can_borrow = self._small_slots.locked() and not self._slots.locked()
+        return self._slots if can_borrow else self._small_slots
 
     async def wait_for_records(self, partition: int, offset: int, seconds: float) -> bool:
         """Wait until the partition should be fetched from ``offset``. False means a timeout."""

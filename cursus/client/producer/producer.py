@@ -22,7 +22,7 @@ To keep ``put()`` fast, a batch reserves buffer space for many records at once (
 1. The batch has reserved space left, and the same task added its last record: append the record.
 2. ``_reserve_directly`` notes a new task, reserves more space or starts a batch, without waiting.
 3. ``_enqueue`` waits in the record queue, which calls ``_add_to_batch`` when it is the record's
-   turn.
+   turn. It also pauses if the event loop must run (:mod:`cursus.client.loop_pauses`).
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ from cursus.client.loop_affinity import (
     forked_error,
     mark_current_thread,
 )
+from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network.backoff import log
 from cursus.client.network.requests import resolve_publish_topic, to_bytes
 from cursus.client.producer.callers import CallerResolver
@@ -185,6 +186,9 @@ class Producer:
             warn("buffer_bytes", buffer_bytes, "above 0", "no record can be sent")
         #: Bytes reserved since other tasks last had a chance to run.
         self._bytes_since_yield = 0
+        self._loop_pauses = LoopPauses()
+        #: How many more calls the fast path of :meth:`put` serves before it looks at the clock.
+        self._free_calls = 0
         self._partition_senders: dict[tuple[str, int], PartitionSender] = {}
         #: The number of partitions of each topic, and the task that keeps the numbers current.
         self._partition_counts: dict[str, int] = {}
@@ -343,8 +347,10 @@ class Producer:
             and batch.coroutine.cr_running
             and batch.thread._is_owned()
             and SAME_PROCESS  # false after a fork
+            and (free_calls := self._free_calls or self._loop_pauses.count_free_calls())
         ):
             batch.free_bytes = free_bytes
+            self._free_calls = free_calls - 1
         elif (batch := self._reserve_directly(batch, topic, key or b"", partition, size)) is None:
             return await self._enqueue(
                 make_entry(topic, value, key, partition, extras, WAIT_BATCH, caller=None)
@@ -372,6 +378,8 @@ class Producer:
             task = asyncio.current_task(self._affinity.loop)
         queue = self._record_queue
         if queue.queued_bytes or isinstance(partition, str):  # make_entry() converts a text
+            return None
+        if self._loop_pauses.is_due():
             return None
         if batch is None or batch.free_bytes < size:
             must_wait = self._free_buffer_bytes <= 0 or self._bytes_since_yield >= _YIELD_BYTES
@@ -406,6 +414,8 @@ class Producer:
             queue.drain()
             if not entry.done:
                 await queue.wait(entry)
+            elif self._loop_pauses.is_due():  # only now, or later calls would overtake this one
+                await self._loop_pauses.pause()
             elif self._bytes_since_yield >= _YIELD_BYTES:
                 self._bytes_since_yield = 0
                 await asyncio.sleep(0)

@@ -300,6 +300,7 @@ class Runtime:
         self.storage = storage
         if upkeep:
             self.upkeep = Upkeep(storage, self.settings.upkeep, loop)
+            await self.upkeep.abort_overdue_transactions()
             self.upkeep.start()
 
     def _reduce_plan(self) -> None:

@@ -32,6 +32,9 @@ SEQUENCE_GAP: Final = "idempotency gap"
 SEQUENCE_ERROR: Final = "idempotency error"
 #: The broker does not know the producer, or has forgotten it.
 FIRST_SEQUENCE: Final = "must have seqNum 1"
+_EXPECTED_SEQUENCE: Final = re.compile(
+    rf"{SEQUENCE_GAP} for producer .*: expected (\d{{1,20}}), got"
+)
 
 
 def needs_new_epoch(message: str) -> bool:
@@ -40,6 +43,12 @@ def needs_new_epoch(message: str) -> bool:
     That is so if the broker has no state for the producer, or another epoch or sequence number.
     """
     return any(phrase in message for phrase in (STALE_EPOCH, SEQUENCE_GAP, SEQUENCE_ERROR))
+
+
+def parse_expected_sequence(message: str) -> int | None:
+    """Return the sequence number that a refused PUBLISH should have had, if the broker knows it."""
+    match = _EXPECTED_SEQUENCE.search(message)
+    return None if match is None else int(match[1])
 
 
 # -- the field ``reason`` of any write that the guard of the free space has refused ----------

@@ -39,6 +39,7 @@ from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import CursusError, NotAccepted, NotFound, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
+from cursus.client.network.backoff import log
 from cursus.client.network.requests import pause_before_retry
 from cursus.client.producer.delivery_failures import (
     CallerCounters,
@@ -47,10 +48,11 @@ from cursus.client.producer.delivery_failures import (
     uncount_record,
 )
 from cursus.client.producer.failover import Failover, may_be_written
+from cursus.console.terminal import format_quantity
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
-from cursus.wire.reasons import needs_new_epoch
+from cursus.wire.reasons import needs_new_epoch, parse_expected_sequence
 
 #: A batch accepts records during this fraction of its timeout, so that its oldest record does not
 #: wait much longer than the timeout.
@@ -457,6 +459,7 @@ class PartitionSender:
                     context.stale_topics.add(self.topic)
                 # If an earlier attempt may have been stored, a new epoch could duplicate it.
                 may_renumber = not unknown_outcome and self._next_sequence > 1
+                self._warn_of_lost_records(error)
                 if may_renumber and are_numbers_refused:
                     self._start_new_epoch()
                     payload = self._encode(batch)
@@ -477,6 +480,19 @@ class PartitionSender:
             client.counters["cursus.producer.retries"] += 1
             if not await pause_before_retry(client.backoff.next_delay_after(failure), deadline):
                 raise unknown_outcome or failure
+
+    def _warn_of_lost_records(self, refusal: CursusError) -> None:
+        """Warn if the broker expects a sequence number that it has already acknowledged."""
+        expected = parse_expected_sequence(refusal.message)
+        if expected is not None and expected < self._next_sequence:
+            log.warning(
+                "%s partition %d: the broker has lost %s that it had acknowledged to this "
+                "producer, for example because a backup was restored. The producer does not send "
+                "lost records again, so your application must",
+                self._name,
+                self.partition,
+                format_quantity(self._next_sequence - expected, "record"),
+            )
 
     def _start_new_epoch(self) -> None:
         self._epoch += 1

@@ -41,6 +41,16 @@ PROBE_FIELD: Final = "probe"
 #: With ``report_blocked=true``, a fetch fails at a transaction whose marker is lost, instead of
 #: returning no records. It is optional, because an error ends the consumers of other clients.
 REPORT_BLOCKED_FIELD: Final = "report_blocked"
+#: With ``handover_ms``, a join takes part in handovers. ``holding`` lists the partitions that the
+#: member still works on, and in the response those that it may. A ``SYNC_GROUP`` answers
+#: ``rejoin=true`` if a join would give the member more. If the member has expired while that
+#: request was waiting, the refusal has ``expired=true``.
+HANDOVER_FIELD: Final = "handover_ms"
+HOLDING_FIELD: Final = "holding"
+REJOIN_FIELD: Final = "rejoin"
+EXPIRED_FIELD: Final = "expired"
+MAX_HANDOVER_MS: Final = 2**31 - 1
+_NO_PARTITIONS: Final = "none"
 
 _MESSAGE: Final = "message="
 _WHITE_SPACE: Final = " \t\n\v\f\r"
@@ -236,6 +246,19 @@ def parse_offsets(value: str) -> dict[int, int]:
         offsets[partition] = offset
         position += len(pair) + 1
     return offsets
+
+
+def format_holding(partitions: Iterable[int]) -> str:
+    """Format the field ``holding``, as in ``0,1,5`` or ``none``."""
+    return ",".join(map(str, sorted(partitions))) or _NO_PARTITIONS
+
+
+def parse_holding(text: str, limit: int) -> frozenset[int] | None:
+    """Parse the field ``holding``. Return ``None`` unless it lists at most ``limit`` partitions."""
+    if text.count(",") >= limit:
+        return None
+    items = [] if text == _NO_PARTITIONS else [parse_unsigned(item) for item in text.split(",")]
+    return None if None in items else frozenset(item for item in items if item is not None)
 
 
 def format_offsets(offsets: Mapping[int, int]) -> str:

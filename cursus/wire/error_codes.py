@@ -94,6 +94,7 @@ _VALIDATION: Final = {
     "invalid_generation": "The generation is missing, negative or not a number.",
     "invalid_idempotent": "idempotent is neither true nor false.",
     "invalid_if_exists": "if_exists is neither true nor false.",
+    "invalid_handover": "The field handover_ms or holding of a join is malformed.",
     "invalid_is_idempotent": "isIdempotent is neither true nor false.",
     "invalid_isolation": "The isolation is neither read_committed nor read_uncommitted.",
     "invalid_min_in_sync_replicas": "The minimum of in-sync replicas is not possible.",

@@ -8,6 +8,9 @@ refused::
     join, leave, expiry    generation + 1, new assignments
     heartbeat, sync        record that the member is alive
 
+A member can ask to keep its partitions through such a change, until it has committed them
+(:mod:`cursus.broker.coordinator.partition_holds`).
+
 When a group is deleted and registered again, the new group has no members.
 
 The *epoch* of a group distinguishes it from earlier groups with the same name.
@@ -19,12 +22,13 @@ and 82.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.partition_holds import Holds
 from cursus.formats.timestamps import MonotonicClock, TimestampClock
 from cursus.replay.checks.consumer_state import GroupState
 
@@ -48,18 +52,31 @@ class FencedError(Exception):
         self.facts = facts
 
 
+class HandoverRequest(NamedTuple):
+    """The fields of a join that takes part in handovers.
+
+    ``timeout_ns`` is how long the member may need to release a partition. ``holding`` has the
+    partitions that it still works on, and is ``None`` in its first join.
+    """
+
+    timeout_ns: int
+    holding: Collection[int] | None
+
+
 @dataclass(slots=True)
 class Member:
     """A member of a group.
 
     ``last_seen_ns`` is when the member sent its last request, on the monotonic clock. ``heartbeat``
-    is the same time on the wall clock.
+    is the same time on the wall clock. ``handover_ns`` is ``None`` if the member takes no part in
+    handovers.
     """
 
     id: str
     last_seen_ns: int
     heartbeat: int
     partitions: range
+    handover_ns: int | None = None
 
 
 @dataclass(slots=True)
@@ -69,7 +86,8 @@ class Members:
     ``registered`` and ``rebalanced`` are the times of the last registration request and the last
     new generation, or 0 if there was none since startup.
 
-    ``partitions`` is the number of partitions to assign.
+    ``partitions`` is the number of partitions to assign. The ``watchers`` are called after each
+    change of the members or the holds.
     """
 
     epoch: int
@@ -78,6 +96,8 @@ class Members:
     registered: int = 0
     rebalanced: int = 0
     by_id: dict[str, Member] = field(default_factory=dict)
+    holds: Holds = field(default_factory=Holds)
+    watchers: dict[Callable[[], object], None] = field(default_factory=dict)
 
     @property
     def last_activity(self) -> int:
@@ -189,24 +209,47 @@ class Membership:
                     generation=generation,
                 )
 
+    def require_committer(
+        self, group: str, member: str, generation: int, partitions: Collection[int]
+    ) -> None:
+        """Like :meth:`require_owner`, but also accept held partitions, in any generation."""
+        current = self.require_member(group, member, None)
+        holds = self._members[group].holds
+        others = [partition for partition in partitions if not holds.is_held(partition, current)]
+        if others or not partitions:
+            self.require_owner(group, member, generation, others)
+
     # -- changes ---------------------------------------------------------------------------
 
     def note_registration(self, group: GroupState) -> None:
         """Record that a client has requested the registration of the group."""
         self.members_of(group).registered = self._wall_clock()
 
-    def join(self, group: GroupState, name: str) -> Member:
+    def join(self, group: GroupState, name: str, handover: HandoverRequest | None = None) -> Member:
         """Add a member, or return the existing member with this name."""
         members = self.members_of(group)
-        existing = self._find_rejoining(members, name)
-        if existing is not None:
-            return self._mark_alive(existing)
-        member = Member(
-            self._new_id(members, name), last_seen_ns=0, heartbeat=0, partitions=range(0)
-        )
-        members.by_id[member.id] = self._mark_alive(member)
-        members.rebalance(self._wall_clock())
-        return member
+        is_first = members.generation == 0
+        member = self._find_rejoining(members, name)
+        if member is None:
+            member = Member(
+                self._new_id(members, name), last_seen_ns=0, heartbeat=0, partitions=range(0)
+            )
+            members.by_id[member.id] = self.mark_alive(member)
+            members.rebalance(self._wall_clock())
+        member.handover_ns = None if handover is None else handover.timeout_ns
+        if handover is not None:
+            existing = range(members.partitions)
+            if is_first and handover.holding is not None:  # it has returned after a restart
+                members.holds.reserve(existing, self._monotonic_clock() + self._session_ns)
+            members.holds.claim(member, {it for it in handover.holding or () if it in existing})
+        self._update_holds(members)
+        return self.mark_alive(member)
+
+    def _update_holds(self, members: Members) -> None:
+        # A member can take a session to learn that it must release a partition.
+        members.holds.update(members.by_id, start_ns=self._monotonic_clock() + self._session_ns)
+        for watcher in list(members.watchers):
+            watcher()
 
     @staticmethod
     def _find_rejoining(members: Members, name: str) -> Member | None:
@@ -236,9 +279,10 @@ class Membership:
 
     def heartbeat(self, group: str, member: str, generation: int) -> Member:
         """Record that a member is alive. Raises :class:`FencedError`."""
-        return self._mark_alive(self.require_member(group, member, generation))
+        return self.mark_alive(self.require_member(group, member, generation))
 
-    def _mark_alive(self, member: Member) -> Member:
+    def mark_alive(self, member: Member) -> Member:
+        """Record that a member has just sent a request, and return it."""
         member.last_seen_ns = self._monotonic_clock()
         member.heartbeat = self._wall_clock()
         return member
@@ -249,11 +293,12 @@ class Membership:
         members = self._members[group]
         del members.by_id[member]
         members.rebalance(self._wall_clock())
+        self._update_holds(members)
 
     def expire(self) -> int:
         """Remove members that have not sent a request within the session timeout.
 
-        Returns how many were removed.
+        Returns how many were removed. Also ends the holds that are overdue.
         """
         cutoff_ns = self._monotonic_clock() - self._session_ns
         count = 0
@@ -270,4 +315,6 @@ class Membership:
             if expired_ids:
                 members.rebalance(self._wall_clock())
                 count += len(expired_ids)
+            if members.holds.release_overdue(self._monotonic_clock()) or expired_ids:
+                self._update_holds(members)
         return count

@@ -137,6 +137,13 @@ def parse_fetch_arguments(
     )
 
 
+def parse_wait_seconds(call: Call) -> float:
+    """Return how long a request with ``wait_ms`` may wait, or 0 without that field."""
+    wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
+    max_wait_ms = _WAITING_SHARE * call.services.config.client_request_timeout_ms
+    return min(wait_ms or 0, max_wait_ms) / 1000
+
+
 def _invalid_number_error(call: Call, name: str) -> Exception:
     return refuse("command_failed", reason=f"invalid {name} value: {call.get(name)}")
 
@@ -223,7 +230,7 @@ async def consume(call: Call) -> Payload:
     arguments = parse_fetch_arguments(
         call, "invalid_consume_syntax", ("topic", "partition", "offset", "member")
     )
-    wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
+    wait_seconds = parse_wait_seconds(call)
     partitions = find_partitions(services, session, arguments)
     uses_cursors = not call.get("generation")
     cursor_keys = [
@@ -235,8 +242,7 @@ async def consume(call: Call) -> Payload:
     for partition, key in zip(partitions, cursor_keys, strict=True):
         cursor = session.cursors.get(key, 0) if uses_cursors else 0
         offsets.append(choose_start_offset(services, arguments, partition, cursor))
-    max_wait_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
-    deadline = services.loop.time() + min(wait_ms or 0, max_wait_ms) / 1000
+    deadline = services.loop.time() + wait_seconds
     pages, response = await _read_or_wait(call, arguments, partitions, offsets, deadline)
     if uses_cursors:
         for key, page in zip(cursor_keys, pages, strict=True):

@@ -4,27 +4,39 @@ A member is *fenced* if its request is refused because it is not in the group, h
 generation, or does not own the partition. :class:`AfterDisk` is a response that waits for an fsync.
 
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/consumer-metadata.md, sections 7
-and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75 and 82.
+and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75, 82 and 112.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
 from cursus import layout
-from cursus.broker.coordinator.group_membership import FencedError, Member, Members
+from cursus.broker.coordinator.group_membership import FencedError, HandoverRequest, Member, Members
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import GroupState
-from cursus.server.commands.consume import MAX_PATTERN
+from cursus.server.commands.consume import MAX_PATTERN, parse_wait_seconds
 from cursus.server.context.request import Call
 from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, ok, refuse
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
-from cursus.wire.arguments import parse_offsets, parse_signed, parse_unsigned
+from cursus.wire.arguments import (
+    EXPIRED_FIELD,
+    HANDOVER_FIELD,
+    HOLDING_FIELD,
+    MAX_HANDOVER_MS,
+    REJOIN_FIELD,
+    format_holding,
+    parse_holding,
+    parse_offsets,
+    parse_signed,
+    parse_unsigned,
+)
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
 from cursus.wire.reasons import INVALID_FIELD
@@ -92,8 +104,12 @@ def _membership_response(
     call: Call, group: GroupState, member: Member, **extra_fields: object
 ) -> bytes:
     """Format the response with a member's generation and partitions."""
-    generation = call.services.members.members_of(group).generation
-    assignments = _format_assignments(member.partitions)
+    members = call.services.members.members_of(group)
+    generation, assignments = members.generation, _format_assignments(member.partitions)
+    if member.handover_ns is not None:
+        extra_fields[HOLDING_FIELD] = format_holding(members.holds.list_held(member))
+        if members.holds.can_take_more(member):
+            extra_fields[REJOIN_FIELD] = True
     return ok(generation=generation, member=member.id, assignments=assignments, **extra_fields)
 
 
@@ -204,9 +220,27 @@ def join(call: Call) -> Outcome:
     resolve_group_topic(call, group, topic)
     if call.get("generation"):
         return _resume_membership(call, group_name, group, member)
+    handover = _parse_handover(call, group)
     if group is None:
-        return _join_new_group(call, topic, group_name, member)
-    return _add_member(call, group, member)
+        return _join_new_group(call, topic, group_name, member, handover)
+    return _add_member(call, group, member, handover)
+
+
+def _parse_handover(call: Call, group: GroupState | None) -> HandoverRequest | None:
+    if not call.get(HANDOVER_FIELD):
+        return None
+    timeout_ms = parse_unsigned(call.get(HANDOVER_FIELD))
+    if timeout_ms is None or timeout_ms > MAX_HANDOVER_MS:
+        text = f"{HANDOVER_FIELD} must be a number from 0 to {MAX_HANDOVER_MS}"
+        raise refuse("invalid_handover", reason=text)
+    holding = None
+    if call.get(HOLDING_FIELD):
+        limit = call.services.config.max_partitions_per_topic
+        limit = max(limit, group.partition_count if group else 0)
+        if (holding := parse_holding(call.get(HOLDING_FIELD), limit)) is None:
+            text = f"{HOLDING_FIELD} must be none, or a list of at most {limit} partitions"
+            raise refuse("invalid_handover", reason=text)
+    return HandoverRequest(timeout_ms * 1_000_000, holding)
 
 
 def _resume_membership(
@@ -220,11 +254,15 @@ def _resume_membership(
     return _membership_response(call, group, member, resumed=True)
 
 
-async def _join_new_group(call: Call, topic: str, group: str, member: str) -> bytes:
-    return _add_member(call, await _register_on_topic(call, topic, group), member)
+async def _join_new_group(
+    call: Call, topic: str, group: str, member: str, handover: HandoverRequest | None
+) -> bytes:
+    return _add_member(call, await _register_on_topic(call, topic, group), member, handover)
 
 
-def _add_member(call: Call, group: GroupState, member_name: str) -> bytes:
+def _add_member(
+    call: Call, group: GroupState, member_name: str, handover: HandoverRequest | None
+) -> bytes:
     services = call.services
     try:
         # The storage marks a group while an operation such as a deletion makes it unavailable.
@@ -232,30 +270,67 @@ def _add_member(call: Call, group: GroupState, member_name: str) -> bytes:
     except StoreError as error:
         raise refuse("join_group_failed", reason=error.message) from error
     with _REFUSE_IF_FENCED:
-        member = services.members.join(group, member_name)
+        member = services.members.join(group, member_name, handover)
     return _membership_response(call, group, member)
 
 
-def sync(call: Call) -> bytes:
-    """Return the partitions of a member."""
-    group, member = _record_heartbeat(call)
+def sync(call: Call) -> Outcome:
+    """Return the partitions of a member. With ``wait_ms``, first wait until it should rejoin."""
+    group, member = _require_member(call)
+    if member.handover_ns is not None and (seconds := parse_wait_seconds(call)):
+        return _sync_after_change(call, group, member, seconds)
+    return _membership_response(call, group, call.services.members.mark_alive(member))
+
+
+async def _sync_after_change(
+    call: Call, group: GroupState, member: Member, seconds: float
+) -> bytes:
+    """Wait for a new generation or a free partition. This does not count as a heartbeat.
+
+    The next request on the connection ends the wait too, so that it delays no heartbeat or join.
+    """
+    services, session, generation = call.services, call.session, call.require_generation()
+    members, is_over = services.members.members_of(group), asyncio.Event()
+
+    def check() -> None:
+        has_changed = members.generation != generation or members.holds.can_take_more(member)
+        if has_changed or session.has_next_request or session.input_closed:
+            is_over.set()
+
+    timer = services.loop.call_later(seconds, is_over.set)
+    members.watchers[check] = None
+    session.on_next_request = session.on_input_closed = check
+    try:
+        check()
+        await is_over.wait()
+    finally:
+        timer.cancel()
+        del members.watchers[check]
+        session.on_next_request = session.on_input_closed = None
+    if member.id not in members.by_id:
+        raise refuse(
+            "member_not_found", member=member.id, group=group.name, **{EXPIRED_FIELD: True}
+        )
+    with _REFUSE_IF_FENCED:
+        member = services.members.require_member(group.name, member.id, generation)
     return _membership_response(call, group, member)
 
 
 def heartbeat(call: Call) -> bytes:
     """Record that a member is alive."""
-    group, member = _record_heartbeat(call)
+    group, member = _require_member(call)
+    call.services.members.mark_alive(member)
     return ok(member=member.id, generation=call.services.members.members_of(group).generation)
 
 
-def _record_heartbeat(call: Call) -> tuple[GroupState, Member]:
+def _require_member(call: Call) -> tuple[GroupState, Member]:
     topic = call.require("topic")
     group_name, group = _look_up_group(call)
     member_id = call.require("member")
     resolve_group_topic(call, group, topic)
     generation = call.require_generation()
     with _REFUSE_IF_FENCED:
-        member = call.services.members.heartbeat(group_name, member_id, generation)
+        member = call.services.members.require_member(group_name, member_id, generation)
     assert group is not None
     return group, member
 
@@ -322,7 +397,7 @@ def commit(call: Call) -> Outcome:
     member = call.require("member")
     generation = call.require_generation()
     with _REFUSE_IF_FENCED:
-        call.services.members.require_owner(group_name, member, generation, [partition])
+        call.services.members.require_committer(group_name, member, generation, [partition])
     assert group is not None
     # Only check the commit, and store nothing. With ``ownership_only``, the offset is not checked.
     if call.get("validate_only") == "true":
@@ -351,7 +426,7 @@ def batch_commit(call: Call) -> Outcome:
     except WireError as error:
         raise refuse("invalid_batch_commit_entry", reason=error.message) from error
     with _REFUSE_IF_FENCED:
-        call.services.members.require_owner(group_name, member, generation, offsets)
+        call.services.members.require_committer(group_name, member, generation, offsets)
     return _commit_offsets(call, group_name, topic, offsets, ok(batched=len(offsets)))
 
 

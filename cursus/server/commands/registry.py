@@ -148,14 +148,14 @@ _ENTRIES: Final = (
         groups.join,
         "Join a group, or join it again.",
         _GROUP,
-        "topic group member [generation]",
+        "topic group member [generation] [handover_ms] [holding]",
     ),
     Entry(
         Command.SYNC_GROUP,
         groups.sync,
         "Ask for the partitions that the member reads.",
         _GROUP,
-        "topic group member generation",
+        "topic group member generation [wait_ms]",
     ),
     Entry(
         Command.LEAVE_GROUP,

@@ -30,7 +30,8 @@ class Session:
     consumer on the connection.
 
     ``input_closed`` is true if the client has closed its side and no longer waits for new records.
-    ``on_input_closed`` is called at that moment.
+    ``on_input_closed`` is called at that moment. ``has_next_request`` and ``on_next_request`` are
+    the same for a request that has arrived, and has to wait for the current one.
     """
 
     peer: str
@@ -39,6 +40,14 @@ class Session:
     cursors: dict[CursorKey, int] = field(default_factory=dict)
     input_closed: bool = False
     on_input_closed: Callable[[], None] | None = None
+    has_next_request: bool = False
+    on_next_request: Callable[[], None] | None = None
+
+    def mark_next_request(self) -> None:
+        """Record that another request is waiting."""
+        self.has_next_request = True
+        if self.on_next_request is not None:
+            self.on_next_request()
 
     def mark_input_closed(self) -> None:
         """Record that the client has closed its side."""

@@ -74,7 +74,6 @@ MAX_PIPELINED: Final = 64
 FRAME_TIMEOUT_SECONDS: Final = 60.0
 #: Commands that change nothing if they are cancelled. The handler of PUBLISH awaits only before it
 #: appends its records.
-#: Commands that change nothing if they are cancelled.
 _SAFE_TO_CANCEL: Final = frozenset({Command.CONSUME, Command.PUBLISH})
 #: Commands that can be handled while earlier requests wait for the disk.
 _PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APPEND_STREAM})
@@ -309,7 +308,9 @@ class Connection(asyncio.BufferedProtocol):
         if isinstance(event, Request):
             if self._pending_requests and not self._can_pipeline(event.command):
                 self._deferred_request = event
+                self.session.mark_next_request()
                 return False
+            self.session.has_next_request = False
             self._begin_request(event)
         elif isinstance(event, Announced):
             self._begin_large_request(

@@ -20,6 +20,7 @@ _LIKELY_MILLISECONDS: Final = {
     "commit": 1000,
     "timeout": 5000,
     "refresh": 5000,
+    "handover_timeout": 5000,
 }
 
 

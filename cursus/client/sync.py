@@ -114,6 +114,7 @@ class ConsumerOptions(TypedDict, total=False):
     commit: float | None
     heartbeat: float
     on_rebalance: Callable[[Sequence[int], Sequence[int]], object] | None
+    handover_timeout: float
 
 
 def _make_blocking(
@@ -406,6 +407,11 @@ class Consumer:
         self.let_go(failed=error is not None)
         self.portal.end(self.inner.__aexit__(kind, error, trace))
 
+    def start(self) -> None:
+        """Join the group, or get the list of partitions. Raises a :class:`CursusError`."""
+        with self.inner._note_waiting(introspection.current_context()):
+            self.portal.call(self.inner.start())
+
     def close(self, timeout: float = async_consumer.CLOSE_SECONDS) -> Mapping[int, int]:
         """Commit the processed records, leave the group and close the connections.
 
@@ -508,7 +514,8 @@ class Consumer:
 
         The event loop only waits, and the calling thread takes the records. So Ctrl-C loses none.
         """
-        return self.portal.call(self.inner.ready(timeout))
+        with self.inner._note_waiting(self._current_reader(threading.current_thread())):
+            return self.portal.call(self.inner.ready(timeout))
 
     @overridable_property
     def held_by_others(self) -> tuple[int, ...]:
@@ -520,7 +527,6 @@ class Consumer:
         self.portal.require_running()
         self.portal.loop.call_soon_threadsafe(self.inner.commit_soon)
 
-    start = _make_blocking(async_consumer.Consumer.start)
     commit = _make_blocking(async_consumer.Consumer.commit)
 
 

@@ -162,6 +162,8 @@ class Transaction:
         self._progress: Progress | None = None
         #: A program's own implementation of :class:`TransactionalConsumer` has none.
         self._batch_watch: BatchWatch | None = getattr(consumer, "_batch_watch", None)
+        #: The consumer's list of the offsets whose commit has no known outcome.
+        self._unanswered_commits: list[Progress] = getattr(consumer, "_unanswered_commits", [])
         #: Does the program keep track of its offsets itself, with :meth:`send_offsets`?
         self._has_own_offsets = False
         self._lock = asyncio.Lock()
@@ -470,6 +472,8 @@ class Transaction:
         """
         may_be_committed = self.state == "unknown"
         self.state = "unknown"  # also if this call is cancelled
+        if self._progress is not None and not may_be_committed:
+            self._unanswered_commits.append(self._progress)
         while True:
             try:
                 payload = self._make_payload({"result": "commit"})
@@ -553,6 +557,9 @@ class Transaction:
     async def _end(self, state: State) -> None:
         """Release the connection, and tell the consumer the result."""
         self.state = state
+        if state != "unknown":
+            others = (it for it in self._unanswered_commits if it is not self._progress)
+            self._unanswered_commits[:] = others
         self._discard_responses()
         steps, self._steps = self._steps, []
         if self._lazy_connection is not None:

@@ -15,6 +15,7 @@ import types
 from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch
 
+import pytest
 from campaigns.simulation import bank
 from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.network_clients import SETTINGS
@@ -57,7 +58,7 @@ class Simulated:
             step, result = await self._steps.get()
             try:
                 result.set_result(await step)
-            except Exception as error:
+            except (Exception, pytest.fail.Exception) as error:
                 result.set_exception(error)
 
     def run(self, step):

@@ -10,6 +10,7 @@ from server.running import wait_for
 from support.lost_data import cut
 from support.manual_examples import find_example
 from support.operator_site import make_names
+from support.running_applications import connect, damage, open_consumer, recover
 
 from cursus.client import NotFound, sync
 from cursus.client.consumer import lost_commits
@@ -51,30 +52,6 @@ def applications(site):
 
 def publish(site, topic, values):
     site.run(f"printf '%s\\n' {' '.join(values)} | cursus produce {topic}")
-
-
-def damage(site, topic, value):
-    """Change the key of a record that ``site.send()`` has written."""
-    (path,) = site.logs.glob(f"{topic}/*.log")
-    head, _, tail = path.read_bytes().rpartition(value)
-    with path.open("r+b") as file:
-        file.write(head + value.upper() + tail)
-
-
-def recover(site, before_reset=lambda: None, before_start=lambda: None):
-    """Take the verdict's steps. The reset of the offsets refuses the groups that have members."""
-    site.run("systemctl stop cursus")
-    commands = [step["command"] for step in site.ask()["way_out"] if step["command"]]
-    assert any(command.startswith("cursus replace") for command in commands)
-    for command in commands:
-        if command.startswith("cursus offset reset"):
-            before_reset()
-            site.run(command, allowed=(0, 1, 3))
-            return
-        site.run(command)
-        if command.startswith("cursus replace"):
-            before_start()
-    raise AssertionError(f"no step restores the offsets: {commands}")
 
 
 def test_an_application_lives_through_a_stop_and_the_recovery_of_another_topic(site):
@@ -146,16 +123,6 @@ def test_an_equal_record_at_the_same_offset_does_not_hide_a_shift(site):
         for app in apps:
             assert isinstance(app.loop.exception(60), NotFound)
             assert app.values == ["on", "off", "on"]
-
-
-def connect(stack, site):
-    return stack.enter_context(sync.Client(site.environment["CURSUS_BROKER"]))
-
-
-def open_consumer(stack, site, topic, **options):
-    if "group" in options:
-        options = {"commit": None, "heartbeat": 0.1, **options}
-    return stack.enter_context(sync.Consumer(connect(stack, site), topic, **options))
 
 
 def test_a_consumer_without_proof_of_its_offset_outlasts_a_restart_but_no_recovery(site):
@@ -259,7 +226,8 @@ def test_compaction_is_no_recovery_and_a_new_group_restores_its_last_commit(site
 
 def test_a_member_does_not_reread_the_partition_of_another_after_a_recovery(site, monkeypatch):
     """In group ``both``, the other member comes back. In the others, it has ended."""
-    monkeypatch.setattr(lost_commits, "_LATE_MEMBER_SECONDS", 6)
+    monkeypatch.setattr(lost_commits, "_LATE_MEMBER_SECONDS", 3)
+    site.configure(consumer_session_timeout_ms=3000, consumer_heartbeat_check_ms=100)
     site.create("two", partitions=2)
     for partition in 0, 1:
         site.send("two", ["old"], partition=partition)

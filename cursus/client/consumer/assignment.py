@@ -2,8 +2,16 @@
 
 A consumer without a group has an :class:`OwnAssignment`: the partitions that the application has
 chosen, or all. A member of a group has a :class:`GroupAssignment`, which follows the broker.
+After each join, it treats a partition according to the broker's response::
 
-Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70 and 82.
+    assigned and held    read it, from the group's commit if it is new
+    held only            finish and release it (:mod:`cursus.client.consumer.handover`)
+    assigned only        wait until its last owner has released it
+    neither              drop it at once
+
+Without handovers, a member holds exactly the partitions that are assigned to it.
+
+Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 82 and 112.
 """
 
 from __future__ import annotations
@@ -16,7 +24,9 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from cursus.client.consumer.commits import Committer
+from cursus.client.consumer.cursor import Cursor
 from cursus.client.consumer.fetcher import Reset
+from cursus.client.consumer.handover import Handover
 from cursus.client.consumer.lost_commits import LostCommits
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partitions import Partitions
@@ -30,6 +40,7 @@ from cursus.client.consumer.warnings import (
 from cursus.client.errors import CursusError, NotFound
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import PartitionOffsets
+from cursus.client.transaction import Progress
 from cursus.formats.topic_pattern import is_pattern
 
 log = logging.getLogger("cursus.client")
@@ -87,11 +98,14 @@ class GroupAssignment:
         self,
         subscription: Subscription,
         partitions: Partitions,
+        cursor: Cursor,
         check: TruncationCheck,
+        unanswered_commits: Iterable[Progress],
         *,
         reset: Reset,
         commit: float | None,
         heartbeat: float,
+        handover_timeout: float,
         on_rebalance: OnRebalance | None,
         on_failure: Callable[[BaseException], None],
     ) -> None:
@@ -109,10 +123,15 @@ class GroupAssignment:
             before_join=self._check_before_join,
             on_assignment=self._apply_assignment,
             on_failure=on_failure,
+            in_use=self._states.keys(),
         )
+        self.membership.handover_seconds = handover_timeout
         self.committer = Committer(subscription, self.membership, self._states, commit)
         self._lost_commits = LostCommits(
-            subscription, self._states, check, self.membership, self.committer
+            subscription, self._states, check, self.membership, self.committer, unanswered_commits
+        )
+        self.handover = Handover(
+            subscription, partitions, cursor, self.membership, self.committer, self._report_release
         )
         self._start: Start | None = None
         #: The first offsets of a group that this consumer has created, until they are committed.
@@ -126,6 +145,9 @@ class GroupAssignment:
         """Join the group. A new group begins at ``start``, or else as the reset policy says."""
         self._start = start
         await self.membership.start(wait_for_creator=start == "latest")
+        if self.membership.handover_seconds is not None and self.membership.is_active:
+            self.handover.start()
+            await self.handover.wait_for_partitions()
 
     async def handle_partition_count(self, count: int) -> None:
         """Warn if the topic has partitions that the group does not read."""
@@ -168,49 +190,61 @@ class GroupAssignment:
     async def _list_log_offsets(self) -> list[PartitionOffsets]:
         return await self._subscription.client.offsets(self._subscription.topic)
 
-    async def _apply_assignment(self, partitions: Sequence[int], is_new_group: bool) -> None:
-        """Read the partitions that the group has assigned."""
+    async def _apply_assignment(self, is_new_group: bool) -> None:
+        """Follow the response to a join, as the module's docstring describes."""
         if self._subscription.is_closed:
             return
-        self._lost_commits.remember()
-        revoked = [partition for partition in self._states if partition not in partitions]
-        await self._partitions.stop_fetching(revoked)
-        self._partitions.remove(revoked)
-        gained = [partition for partition in partitions if partition not in self._states]
+        assigned, held = self.membership.assignment.partitions, self.membership.held
+        known = self._lost_commits.remember()
+        dropped = [partition for partition in self._states if partition not in held]
+        await self._partitions.stop_reading(dropped)
+        dropped = [partition for partition in dropped if partition in self._states]
+        self._partitions.remove(dropped)
+        await self.handover.follow_assignment(assigned)
+        gained = [it for it in assigned if it in held and it not in self._states]
+        # A member can restore the commit of a dropped partition that is still assigned to it.
+        partitions = sorted(held.union(set(dropped).intersection(assigned)))
         # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
         if is_new_group:
             commits = await self._prepare_new_group(partitions)
         else:
             commits = await self._subscription.fetch_committed(partitions)
-        await self._lost_commits.restore(commits)
+        await self._lost_commits.restore(known, commits)
+        commits = {partition: offset for partition, offset in commits.items() if partition in held}
         commits |= await self._commit_first_offsets(commits)
-        has_commit = any(commits.values())
-        all_log_offsets = await self._list_log_offsets() if gained or not has_commit else []
-        uncommitted = [
-            all_log_offsets[n] for n in gained if n < len(all_log_offsets) and not commits[n]
-        ]
-        for partition in await self._lost_commits.wait_for_late_members(uncommitted):
-            gained.remove(partition)
-            del commits[partition]
-        if not has_commit and len(partitions) < len(all_log_offsets):
-            await self._lost_commits.remember_logs(all_log_offsets)
+        gained = await self._begin_partitions(gained, commits)
         for partition, committed in commits.items():
-            state = self._states.get(partition)
-            if state is None:
-                if partition < len(all_log_offsets):
-                    log_offsets = all_log_offsets[partition]
-                else:  # a group on a pattern can have more partitions than one of its topics
-                    log_offsets = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
-                self._partitions.begin(log_offsets, committed)
-            elif committed > max(state.position, state.committed):
-                state.seek(committed)  # another member has read records in the meantime
-            self._states[partition].identity.unstored_commit = self._initial_offsets.get(partition)
+            if (state := self._states.get(partition)) is not None:
+                state.skip_committed(committed)
+                state.identity.unstored_commit = self._initial_offsets.get(partition)
+        self._report_rebalance(dropped, gained)
+        self._partitions.on_change()
+
+    async def _begin_partitions(self, gained: list[int], commits: Mapping[int, int]) -> list[int]:
+        """Begin the gained partitions, unless their commits are lost. Return those begun."""
+        has_commit = any(commits.values())
+        logs = await self._list_log_offsets() if gained or not has_commit else []
+        uncommitted = [logs[n] for n in gained if n < len(logs) and not commits[n]]
+        unsafe = await self._lost_commits.wait_for_late_members(uncommitted)
+        if not has_commit and len(commits) < len(logs):
+            await self._lost_commits.remember_logs(logs)
+        gained = [partition for partition in gained if partition not in unsafe]
+        for partition in gained:
+            # A group on a pattern can have more partitions than one of its topics.
+            empty = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
+            log_offsets = logs[partition] if partition < len(logs) else empty
+            self._partitions.begin(log_offsets, commits[partition])
+        return gained
+
+    def _report_release(self, released: Sequence[int]) -> None:
+        self._report_rebalance(released, [])
+
+    def _report_rebalance(self, revoked: Sequence[int], gained: Sequence[int]) -> None:
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
                 result.close()
                 log.warning("on_rebalance was not run: it must be a plain function, not async def")
-        self._partitions.on_change()
 
     def _choose_first_offset(self, log_offsets: PartitionOffsets) -> int:
         """Return the offset at which a new group begins in a partition."""

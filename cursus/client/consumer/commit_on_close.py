@@ -340,11 +340,13 @@ class CommitTracker:
         if existing_owner is not None:
             return existing_owner
         owner = RecordOwner(context)
-        if not self.commits_on_close or depth == _MAX_CHAIN_LENGTH:
+        if depth == _MAX_CHAIN_LENGTH:
             return owner
         # The usual case: one task awaits the context directly, and is sure to get its result.
         if (task := introspection.find_sole_waiting_task(context)) is not None:
             owner.waiter = self.get_or_create_owner(task, depth + 1)
+            return owner
+        if not self.commits_on_close:  # only a handover asks for the owner, so spare the search
             return owner
         unawaited_jobs: list[Job[Any]] = []  # filled by find_waiter()
         wait = introspection.find_waiter(context, unawaited_jobs)
@@ -489,6 +491,22 @@ class CommitTracker:
             owner.pass_to(self._result_user)
         elif owner.context is context and owner is not self.owner:
             self._result_user = owner
+
+    def is_owner_waiting_for(self, context: ExecutionContext) -> bool:
+        """Is the owner of the last records ``context``, or waiting for it, or has it ended?
+
+        The records then cannot be finished while ``context`` waits.
+        """
+        if self.owner is None:
+            return False
+        owner = self.owner.find_current_owner().context
+        for _ in range(_MAX_CHAIN_LENGTH):
+            if owner is context:
+                return True
+            if (wait := introspection.find_waiter(context, [])) is None or wait.in_group_body:
+                break
+            context = wait.context
+        return _has_ended(owner)
 
     # -- at the close: compare the closing context with the owner --------------------------
 

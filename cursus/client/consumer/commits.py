@@ -1,7 +1,8 @@
 """Commit the offsets of a group's member: on request, at intervals, and at the close.
 
 The broker refuses a commit if the group has changed, or if it has restarted. The member is then
-*fenced*. It joins again, and commits those partitions that are still its own.
+*fenced*. It joins again, and commits those partitions that are still its own. In a handover, a
+change of the group does not fence the partitions that the member still holds.
 
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5.
 """
@@ -45,6 +46,8 @@ class Committer:
     ) -> None:
         self.interval = interval
         self.requested = asyncio.Event()
+        #: Has the application called ``commit()``?
+        self.has_manual_commits = False
         self._subscription = subscription
         self._membership = membership
         self._states = states
@@ -115,7 +118,7 @@ class Committer:
 
     async def _fetch_committed_if_owned(self, partitions: Iterable[int]) -> dict[int, int]:
         """Return the group's committed offsets for those partitions that this member still owns."""
-        owned = sorted(set(self._membership.assignment.partitions).intersection(partitions))
+        owned = sorted(self._membership.held.intersection(partitions))
         committed = await self._subscription.fetch_committed(owned)
         for partition in committed.keys() & self._states.keys():
             state = self._states[partition]

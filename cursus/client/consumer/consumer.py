@@ -3,7 +3,7 @@
 The blocking consumer and the cursus-client classes wrap it. Records move through these parts::
 
     fetcher: one task per partition  ->  partition states  ->  cursor  ->  async for, get, get_many
-    membership: joins, heartbeats  ->  assignment: which partitions to read, and from where
+    membership: joins, heartbeats  ->  assignment: which partitions to read  ->  handover, commits
 
 A partition state buffers *pages*, each with the records of one fetch response. The cursor hands
 them to the application, and tracks which records are *unprocessed*: delivered, but not yet safe to
@@ -32,7 +32,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from sys import exception
 from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
@@ -103,6 +103,9 @@ class Consumer:
     consumer after handling it without an exception (:mod:`cursus.client.consumer.commit_on_close`).
     If the next records no longer exist, ``reset`` determines where the consumer continues. With
     ``push``, the broker sends records as they arrive, and the consumer does not poll.
+
+    If the group moves a partition to another member, the consumer first lets the application finish
+    its current record or batch, and commits. It waits up to ``handover_timeout`` seconds for that.
     """
 
     def __init__(
@@ -120,6 +123,7 @@ class Consumer:
         commit: float | None = 5.0,
         heartbeat: float = 3.0,
         on_rebalance: Callable[[Sequence[int], Sequence[int]], object] | None = None,
+        handover_timeout: float = 10.0,
     ) -> None:
         if group is not None and partitions is not None:
             raise ValueError("a member of a group gets its partitions from the broker")
@@ -140,6 +144,8 @@ class Consumer:
                 warn("group", group, "a name or None", f'the group is named "{group}"'.lower())
             commit = arguments.read_commit(commit, 5.0)
             heartbeat = arguments.read_interval("heartbeat", heartbeat, 3.0)
+            seconds = arguments.read_interval("handover_timeout", handover_timeout, 10.0)
+            handover_timeout = max(seconds, 0)
         push, reset = read_flag("push", push), arguments.read_reset(reset)
         if push and until:
             raise ValueError("a stream of the broker has no end; read until the end without push")
@@ -172,6 +178,7 @@ class Consumer:
             push=push,
             reset=reset,
             on_progress=self._state_changed.set,
+            may_have_expired=self._may_have_expired,
         )
         self._loop_pauses = LoopPauses()
         self._read_partitions = Partitions(
@@ -182,6 +189,8 @@ class Consumer:
             self._state_changed.set,
         )
         self._partition_states = self._read_partitions.states
+        #: The offsets of transactions whose commit has no known outcome. They keep this list.
+        self._unanswered_commits: list[Progress] = []
         #: One of these two decides which partitions are read.
         self._own_assignment = OwnAssignment(self._subscription, self._read_partitions)
         self._group_assignment: GroupAssignment | None = None
@@ -189,10 +198,13 @@ class Consumer:
             self._group_assignment = GroupAssignment(
                 self._subscription,
                 self._read_partitions,
+                self.cursor,
                 self._fetcher.truncation_check,
+                self._unanswered_commits,
                 reset=reset,
                 commit=commit,
                 heartbeat=heartbeat,
+                handover_timeout=handover_timeout,
                 on_rebalance=on_rebalance,
                 on_failure=self._fail,
             )
@@ -261,7 +273,10 @@ class Consumer:
         try:
             if (group := self._group_assignment) is not None:
                 start: Start = "latest" if self._start == "latest" else "earliest"
-                await group.start(start if self.has_start else None)
+                if self._only_commits:
+                    group.membership.handover_seconds = None
+                with self._note_waiting():
+                    await group.start(start if self.has_start else None)
                 if (interval := group.committer.interval) is not None:
                     self._tasks.append(
                         self._spawn_task(group.committer.commit_periodically(interval))
@@ -379,6 +394,23 @@ class Consumer:
             self._fail(BrokerFailed("a task of the consumer was cancelled", code="task_cancelled"))
         elif (error := task.exception()) is not None:
             self._fail(error)
+
+    def _may_have_expired(self) -> bool:
+        group = self._group_assignment
+        return group is not None and group.membership.may_have_expired()
+
+    def _note_waiting(
+        self, caller: introspection.ExecutionContext | None = None
+    ) -> AbstractContextManager[None]:
+        """Tell the group's other members in this process who waits for this one.
+
+        The blocking consumer passes its ``caller``. Otherwise that is the running task.
+        """
+        if self._group_assignment is None or (self.wrapped and caller is None):
+            return nullcontext()
+        return self._group_assignment.handover.note_waiting(
+            caller or introspection.current_context()
+        )
 
     async def _watch_partitions(self) -> None:
         while True:
@@ -514,7 +546,7 @@ class Consumer:
         if not self._subscription.is_closed:
             try:
                 async with asyncio.timeout(read_seconds("timeout", timeout)):
-                    with self._batch_watch.reading():
+                    with self._batch_watch.reading(), self._note_waiting():
                         if await self._wait_for_page():
                             return True
             except TimeoutError as error:
@@ -540,15 +572,19 @@ class Consumer:
                 return True
             if self._read_partitions.begin_turn():
                 return True
-            if self._partition_states and all(
-                item.at_end for item in self._partition_states.values()
-            ):
+            if self._is_at_end():
                 break
             if self._group_assignment is not None:
                 self._group_assignment.warn_of_waiting()
             self._state_changed.clear()
             await self._state_changed.wait()
         return False
+
+    def _is_at_end(self) -> bool:
+        """Has a read with ``until="end"`` fetched all of its partitions?"""
+        states, group = self._partition_states.values(), self._group_assignment
+        has_fetched_all = bool(states) and all(state.at_end for state in states)
+        return has_fetched_all and not (group and group.handover.list_awaited())
 
     def _take_final_error(self, error: BaseException) -> BaseException:
         """Return the error for a read from a consumer that has ended.
@@ -607,6 +643,7 @@ class Consumer:
         self._affinity.check_call()
         if self._group_assignment is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
+        self._group_assignment.committer.has_manual_commits = True
         if offsets is None:
             self._batch_watch.note_commit()
             self.cursor.mark_processed()
@@ -643,6 +680,11 @@ class Consumer:
         """Raise ``ValueError`` unless transactions can commit the offsets of this consumer."""
         if self._group_assignment is None or self._group_assignment.committer.interval is not None:
             raise ValueError("the consumer of a transaction needs a group and commit=None")
+        # A change of the group fences every transaction, so a handover would only delay others.
+        membership = self._group_assignment.membership
+        membership.handover_seconds = None
+        if membership.hands_over:
+            self.rejoin()
 
     async def progress(self) -> Progress:
         """Return the offsets after the records that the application has received.

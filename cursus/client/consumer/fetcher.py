@@ -262,7 +262,10 @@ class StreamSource:
 
 
 class Fetcher:
-    """Fetches records for the partitions of a consumer. Calls ``on_progress`` after each page."""
+    """Fetches records for the partitions of a consumer. Calls ``on_progress`` after each page.
+
+    ``may_have_expired`` says whether the group may have given the partitions to other members.
+    """
 
     def __init__(
         self,
@@ -274,7 +277,9 @@ class Fetcher:
         push: bool,
         reset: Reset,
         on_progress: Callable[[], object],
+        may_have_expired: Callable[[], bool],
     ) -> None:
+        self._may_have_expired = may_have_expired
         self._client = client
         self._topic = topic
         self._committed_only = committed_only
@@ -465,14 +470,20 @@ class Fetcher:
     async def _check_same_log(
         self, source: Source, state: PartitionState, page: FetchedPage | None
     ) -> None:
-        """Raise an error if the log was replaced since the previous response."""
+        """Raise an error if the log was replaced since the previous response.
+
+        After an outage, also skip what the group has committed meanwhile. The next join does that
+        too, but the page can arrive first.
+        """
         is_empty = page is None or page.next_offset is None
+        check = self.truncation_check
         if source.reconnected:
-            check = self.truncation_check
             await (check.check_and_remember(state) if is_empty else check.check(state))
-            source.reconnected = False
         elif is_empty and not isinstance(source, StreamSource):
-            await self.truncation_check.check_end(state)
+            await check.check_end(state)
+        if (source.reconnected and state.was_requested) or self._may_have_expired():
+            state.skip_committed(await check.read_commit(state.partition))
+        source.reconnected = False
 
     def _reset_to(self, state: PartitionState, error: Conflict) -> None:
         """Continue at the earliest or latest offset, which the broker's error contains."""

@@ -1,9 +1,14 @@
-"""Notice that a recovery has left the group of a running consumer without its offsets.
+"""Notice that the commits of a running consumer's group have gone back.
 
-The broker answers 0 both for a lost commit and for a partition that the group has never read. A
-member knows the commits of its own partitions, and can restore them. In a partition that it gains,
-it would read everything again, and its commits would keep the operator from restoring the right
-ones. So it does not begin such a partition if it can tell that there was a recovery.
+A restored backup takes back commits together with the results of their records. A member must then
+end, because it would go on without those results. A recovery also leaves a group without offsets,
+but keeps the results. So a member restores the commits of its own partitions, if it has proved that
+there was a recovery, and if it knows its last commit for certain.
+
+The broker answers 0 both for a lost commit and for a partition that the group has never read. In a
+partition that a member gains, it would read everything again, and its commits would keep the
+operator from restoring the right ones. So it does not begin such a partition if it can tell that
+there was a recovery.
 
 Source: docs/client-reference.md.
 """
@@ -11,7 +16,8 @@ Source: docs/client-reference.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from cursus.client.consumer.commits import Committer
@@ -19,9 +25,13 @@ from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.consumer.truncation_check import TruncationCheck
+from cursus.client.errors import NotFound
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import PartitionOffsets
+from cursus.client.transaction import Progress
 
+#: The least offset that the group must have in each partition of a member.
+KnownCommits = Mapping[PartitionState, int]
 #: How long a member waits after a recovery for the others to restore their commits.
 _LATE_MEMBER_SECONDS: Final = 15.0
 
@@ -29,7 +39,8 @@ _LATE_MEMBER_SECONDS: Final = 15.0
 class LostCommits:
     """What one member knows about the commits that its group must have.
 
-    ``states`` is a live view of its partitions.
+    ``states`` is a live view of its partitions, and ``unanswered_commits`` one of the offsets of
+    its transactions whose outcome is unknown.
     """
 
     def __init__(
@@ -39,8 +50,10 @@ class LostCommits:
         check: TruncationCheck,
         membership: Membership,
         committer: Committer,
+        unanswered_commits: Iterable[Progress],
     ) -> None:
-        self._fetch_committed = subscription.fetch_committed
+        self._subscription = subscription
+        self._unanswered_commits = unanswered_commits
         self._states = states
         self._check = check
         self._membership = membership
@@ -54,37 +67,69 @@ class LostCommits:
         self._late_member_deadline: float | None = None
 
     async def check_before_join(self) -> None:
-        """Raise an error if the topic was truncated or recreated.
+        """Raise an error if the topic was replaced, or if commits went back for good.
 
-        Otherwise the join would create a new group, which would get the offsets of the deleted log.
+        Otherwise the join could create a new group, or let this member commit what it must not.
         """
         uncommitted = [it for it in self._states.values() if it.scanned_offset > it.committed]
         await run_pipelined(self._check.check, uncommitted)
+        known = self.remember()
+        expected = [it.partition for it in known if known[it] or self._is_in_doubt(it)]
+        commits = dict.fromkeys(expected, 0)
+        with suppress(NotFound):  # the group is gone
+            commits = await self._subscription.fetch_committed(expected)
+        await self._find_restorable(known, commits)
 
-    def remember(self) -> None:
-        """Note which partitions have a commit. Call this before the commits are fetched."""
-        self._committed.update(it.partition for it in self._states.values() if it.stored_commit)
+    def remember(self) -> KnownCommits:
+        """Return the commits that the group must have. Call this before they are fetched."""
+        known = {state: state.stored_commit for state in self._states.values()}
+        self._committed.update(state.partition for state, commit in known.items() if commit)
+        return known
 
     async def remember_logs(self, logs: Sequence[PartitionOffsets]) -> None:
         """Let a member without any commit, such as a spare one, notice a later recovery."""
         if self._was_restored is None:
             self._was_restored = bool(await self._find_restored(logs))
 
-    async def restore(self, commits: dict[int, int]) -> None:
+    async def restore(self, known: KnownCommits, commits: dict[int, int]) -> None:
         """Commit again what the group has forgotten in a recovery, and add it to ``commits``.
 
-        Raises :class:`NotFound` unless the records have kept their offsets. The operator cannot
-        restore the offsets of a group that has members.
+        The operator cannot restore the offsets of a group that has members.
         """
-        lost = set(self._find_lost(commits))
-        states = [it for it in self._states.values() if it.committed and it.partition in lost]
-        if any(state.identity.last_fingerprint is None for state in states):
-            raise self._check.make_error()
-        if states:
-            await run_pipelined(self._check.check, states)
-            restored = {state.partition: state.committed for state in states}
+        self._note_losses(commits)
+        if restored := await self._find_restorable(known, commits):
             await self._committer.commit_after_join(restored)
             commits |= restored
+
+    async def _find_restorable(
+        self, known: KnownCommits, commits: Mapping[int, int]
+    ) -> dict[int, int]:
+        """Return the known commits that are lost. Raise :class:`NotFound` unless that is safe."""
+        states = [state for state in known if state.partition in commits]
+        behind = [state for state in states if commits[state.partition] < known[state]]
+        doubtful = [it for it in states if not commits[it.partition] and self._is_in_doubt(it)]
+        await run_pipelined(self._check.check, list(dict.fromkeys(behind + doubtful)))
+        group = self._subscription.group_name
+        if any(state.identity.commit_at_recovery == state.committed for state in doubtful):
+            raise self._check.make_error(
+                f"a recovery has removed the offsets of group {group}, and this consumer does not "
+                "know whether its last transaction has committed"
+            )
+        for state in behind:
+            if commits[state.partition] or state.identity.commit_at_recovery != known[state]:
+                raise self._check.make_error(
+                    f"the offset of group {group} in partition {state.partition} has gone back "
+                    f"from {known[state]} to {commits[state.partition]}, as after the restore of a "
+                    "backup, so the results of those records may be lost"
+                )
+        return {state.partition: known[state] for state in behind}
+
+    def _is_in_doubt(self, state: PartitionState) -> bool:
+        """May a transaction have committed more of this partition than the consumer knows?"""
+        return any(
+            progress.offsets.get(state.partition, 0) > state.committed
+            for progress in self._unanswered_commits
+        )
 
     async def wait_for_late_members(self, uncommitted: Sequence[PartitionOffsets]) -> list[int]:
         """Return the gained partitions whose commits are lost, when the group has changed again.
@@ -100,17 +145,15 @@ class LostCommits:
             raise self._check.make_error()
         return unsafe
 
-    def _find_lost(self, commits: Mapping[int, int]) -> list[int]:
-        """Return the partitions among ``commits`` that have had a commit, and now have none."""
-        lost = [key for key, offset in commits.items() if not offset and key in self._committed]
-        self._has_seen_loss |= bool(lost)
-        return lost
+    def _note_losses(self, commits: Mapping[int, int]) -> None:
+        """Note whether a partition among ``commits`` has had a commit, and now has none."""
+        self._has_seen_loss |= any(not commits[key] for key in self._committed & commits.keys())
 
     async def _find_unsafe(self, gained: Sequence[PartitionOffsets]) -> list[int]:
         """Return those of the gained partitions without a commit that may have lost it."""
         if not any(item.latest for item in gained):
             return []
-        self._find_lost(await self._fetch_committed(sorted(self._committed)))
+        self._note_losses(await self._subscription.fetch_committed(sorted(self._committed)))
         if self._has_seen_loss or self._check.has_seen_recovery or self._was_restored is False:
             return await self._find_restored(gained)
         return []

@@ -8,17 +8,22 @@ again, for example after a lost response, and does not add a second member.
 One task sends the heartbeats and another joins, because a join takes requests for each partition
 and can last longer than a session.
 
-Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 75 and 82.
+A member that takes part in handovers (:mod:`cursus.client.consumer.handover`) names in each join
+the partitions that it still *holds*. A third task then waits at the broker for the next change of
+the group, so that a handover does not wait for heartbeats.
+
+Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 75, 82 and 112.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cursus.client.client import Client
 from cursus.client.errors import (
@@ -33,19 +38,35 @@ from cursus.client.errors import (
 from cursus.client.network import responses
 from cursus.client.network.requests import LazyConnection, resolve_name, run_pipelined
 from cursus.client.network.responses import Assignment, GroupStatus
-from cursus.wire.arguments import format_offsets
+from cursus.wire.arguments import (
+    EXPIRED_FIELD,
+    HANDOVER_FIELD,
+    HOLDING_FIELD,
+    MAX_HANDOVER_MS,
+    REJOIN_FIELD,
+    format_holding,
+    format_offsets,
+)
 from cursus.wire.frame import Command
 
 log = logging.getLogger("cursus.client")
 
-#: Called with the assigned partitions, and with True if the group is new.
-OnAssignment = Callable[[Sequence[int], bool], Awaitable[None]]
 #: If a heartbeat is late by more than this time, the application has blocked the event loop.
 _BLOCKED_SECONDS: Final = 2.0
 #: How long a member waits for the first commit of a group's creator, and how often it looks.
 _CREATOR_SECONDS: Final = 1.0
 _CREATOR_POLL_SECONDS: Final = 0.05
 _OLD_GENERATION: Final = "GEN_MISMATCH"
+#: How long one request waits for a change of the group, and the pause after one that has failed.
+_WATCH_SECONDS: Final = 20
+_WATCH_RETRY_SECONDS: Final = 1.0
+
+
+class _Joined(NamedTuple):
+    """The result of a join. ``held`` is ``None`` if the member takes no part in handovers."""
+
+    assignment: Assignment
+    held: frozenset[int] | None
 
 
 def _needs_rejoin(error: CursusError) -> bool:
@@ -56,8 +77,9 @@ class Membership:
     """The membership of one consumer in a group.
 
     ``before_join`` is called before each join, and raises an error if the consumer must not join.
-    ``on_assignment`` is called after each join. ``on_failure`` is called with the error that ends
-    the membership.
+    ``on_assignment`` is called after each join, with True if the group is new. ``on_failure`` is
+    called with the error that ends the membership. ``in_use`` is a live view of the partitions that
+    the consumer works on.
     """
 
     def __init__(
@@ -67,9 +89,25 @@ class Membership:
         group: str,
         heartbeat: float,
         before_join: Callable[[], Awaitable[None]],
-        on_assignment: OnAssignment,
+        on_assignment: Callable[[bool], Awaitable[None]],
         on_failure: Callable[[BaseException], None],
+        in_use: Iterable[int],
     ) -> None:
+        #: How long the application may keep a revoked partition, or ``None`` for no handovers.
+        self.handover_seconds: float | None = None
+        #: Has the broker agreed to handovers? Earlier versions and upstream Cursus do not.
+        self.hands_over = False
+        #: The partitions that this member may read and commit since its last join.
+        self.held: frozenset[int] = frozenset()
+        self._in_use = in_use
+        #: The partitions that the current join has got, and that may not be in use yet.
+        self._beginning: frozenset[int] = frozenset()
+        self._takes_at_once = False
+        self._may_watch = asyncio.Event()
+        #: A join releases all that it does not name, so it must know the result of the last one.
+        self._registering = asyncio.Lock()
+        #: When the broker last confirmed the membership.
+        self._confirmed_at = math.inf
         self._client = client
         self._group_fields = {"topic": topic, "group": group}
         self._member_name = client.unique_name()
@@ -101,6 +139,16 @@ class Membership:
         assert self._assignment is not None, "the consumer has not joined its group"
         return self._assignment
 
+    @property
+    def is_active(self) -> bool:
+        """Is the membership neither closing nor ended by an error?"""
+        return not (self._closing or any(task.done() for task in self._tasks))
+
+    def may_have_expired(self) -> bool:
+        """Have heartbeats been missed, so that other members may have read on meanwhile?"""
+        silence = asyncio.get_running_loop().time() - self._confirmed_at
+        return silence > 2 * self._heartbeat_seconds
+
     async def start(self, *, wait_for_creator: bool = False) -> None:
         """Join the group and start to send heartbeats."""
         group = await resolve_name(self._client, "group", self._group_fields["group"], None)
@@ -108,9 +156,11 @@ class Membership:
         if wait_for_creator and not is_new_group:
             with suppress(NotFound, Conflict, BrokerFailed):  # the join reports what matters
                 await self._wait_for_first_commit(group)
-        self._start_task(self._heartbeat_loop())
+        self.start_task(self._heartbeat_loop())
         await self.join(is_new_group)
-        self._start_task(self._rejoin_loop())
+        self.start_task(self._rejoin_loop())
+        if self.handover_seconds is not None:
+            self.start_task(self._watch_loop())
 
     async def _wait_for_first_commit(self, group: str) -> None:
         """Give a member that may just have created the group time to commit where it starts.
@@ -130,7 +180,8 @@ class Membership:
                 return
             await asyncio.sleep(_CREATOR_POLL_SECONDS)
 
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+    def start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a task for as long as the membership lasts. If it ends, the membership fails."""
         self._tasks.append(asyncio.ensure_future(work))
         self._tasks[-1].add_done_callback(self._on_task_done)
 
@@ -138,9 +189,14 @@ class Membership:
         """Join the group again in the background, to get a new assignment."""
         self._rejoin_requested.set()
 
+    def take_partitions_at_once(self) -> None:
+        """Join once without a handover, which takes the assigned partitions from their holders."""
+        self._takes_at_once = True
+        self.rejoin()
+
     async def rejoin_and_wait(self) -> bool:
         """Like :meth:`rejoin`, but wait for the join. Return False if the membership has ended."""
-        if self._closing or any(task.done() for task in self._tasks):
+        if not self.is_active:
             return False
         joined = asyncio.get_running_loop().create_future()
         self._waiters.append(joined)
@@ -179,24 +235,43 @@ class Membership:
         self._joining = True
         try:
             await self._before_join()
-            self._assignment = await self._register()
-            await self._on_assignment(self._assignment.partitions, is_new_group)
+            self._assignment, held = await self._register()
+            self.held = frozenset(self._assignment.partitions) if held is None else held
+            self._beginning = self.held
+            self.hands_over = held is not None
+            if self.hands_over:
+                self._may_watch.set()
+            await self._on_assignment(is_new_group)
+            self._confirmed_at = asyncio.get_running_loop().time()
         finally:
-            self._joining = False
+            self._joining, self._beginning = False, frozenset()
 
-    async def _register(self) -> Assignment:
-        """Send ``JOIN_GROUP`` and return the assignment, without passing it to the consumer."""
-        fields = {**self._group_fields, "member": self._member_name}
-        try:
-            response = await self._client.ask(
-                Command.JOIN_GROUP, fields, shared=self._lazy_connection
-            )
-        except asyncio.CancelledError:  # the broker may still execute the request
-            self._member = self._member or self._member_name
-            raise
+    async def _register(self) -> _Joined:
+        """Send ``JOIN_GROUP`` and return the result, without passing it to the consumer."""
+        async with self._registering:
+            fields = {**self._group_fields, "member": self._member_name, **self._handover_fields()}
+            try:
+                response = await self._client.ask(
+                    Command.JOIN_GROUP, fields, shared=self._lazy_connection
+                )
+            except asyncio.CancelledError:  # the broker may still execute the request
+                self._member = self._member or self._member_name
+                raise
         self._newest_assignment = responses.parse_assignment(response)
         self._member = self._newest_assignment.member
-        return self._newest_assignment
+        return _Joined(self._newest_assignment, responses.parse_held_partitions(response))
+
+    def _handover_fields(self) -> dict[str, object]:
+        if self._takes_at_once:
+            self._takes_at_once = False
+            self.rejoin()  # to take part in handovers again
+            return {}
+        if self.handover_seconds is None:
+            return {}
+        timeout_ms = round(min(self.handover_seconds * 1000, MAX_HANDOVER_MS))
+        is_first_join = self._newest_assignment is None
+        holding = None if is_first_join else format_holding({*self._in_use, *self._beginning})
+        return {HANDOVER_FIELD: timeout_ms, HOLDING_FIELD: holding}
 
     async def _rejoin_loop(self) -> None:
         """Rejoin the group whenever :meth:`rejoin` asks for it, retrying after temporary errors."""
@@ -233,10 +308,44 @@ class Membership:
                 await self._client.ask(
                     Command.HEARTBEAT, self._member_fields(assignment), shared=self._lazy_connection
                 )
+                if not self._joining:
+                    self._confirmed_at = loop.time()
             except CursusError as error:
                 self._raise_if_fatal(error)
                 if _needs_rejoin(error) and assignment is self._newest_assignment:
                     await self._rejoin_after_refusal(error)
+
+    async def _watch_loop(self) -> None:
+        """Rejoin as soon as the group changes, or another member releases one of our partitions."""
+        while True:
+            await self._may_watch.wait()
+            assignment = self._newest_assignment
+            assert assignment is not None
+            needs_rejoin = await self._wait_for_change(assignment)
+            if assignment is not self._newest_assignment:  # a join has ended the wait
+                continue
+            if needs_rejoin is None:
+                self._may_watch.clear()
+            elif needs_rejoin and not await self.rejoin_and_wait():
+                return
+
+    async def _wait_for_change(self, assignment: Assignment) -> bool | None:
+        """Return whether a join is due, or ``None`` if there is nothing to watch until then."""
+        try:
+            response = await self._client.ask(
+                Command.SYNC_GROUP,
+                {**self._member_fields(assignment), "wait_ms": _WATCH_SECONDS * 1000},
+                timeout=_WATCH_SECONDS + self._client.timeout,
+                shared=self._lazy_connection,
+            )
+        except CursusError as error:
+            if EXPIRED_FIELD in error.fields:  # only a heartbeat brings such a member back
+                return None
+            if not _needs_rejoin(error):  # the heartbeats report what matters
+                await asyncio.sleep(_WATCH_RETRY_SECONDS)
+            return _needs_rejoin(error)
+        fields = responses.parse_fields(response)
+        return REJOIN_FIELD in fields if HOLDING_FIELD in fields else None
 
     async def _rejoin_after_refusal(self, refusal: CursusError) -> None:
         """Request a rejoin after a refused heartbeat.

@@ -42,6 +42,8 @@ class LogIdentity:
     gap_offset: int | None = None
     #: The first offset of a new group, until the broker has accepted it as a commit.
     unstored_commit: int | None = None
+    #: The consumer's committed offset when it proved that a recovery had kept its offsets.
+    commit_at_recovery: int | None = None
 
 
 class PartitionState:
@@ -200,6 +202,11 @@ class PartitionState:
         self.processed = self.position = self._records_end = offset
         self.fetch_offset = self.scanned_offset = offset
         self.at_end = self.stop_offset is not None and offset >= self.stop_offset
+
+    def skip_committed(self, commit: int) -> None:
+        """Continue at the group's commit, if another member has read further in the meantime."""
+        if commit > max(self.position, self.committed):
+            self.seek(commit)
 
     def discard_buffered(self) -> None:
         """Discard the fetched records."""

@@ -20,7 +20,7 @@ from cursus.client.consumer.fetcher import Fetcher
 from cursus.client.consumer.partition_state import LogIdentity, PartitionState
 from cursus.client.consumer.read_errors import RETRYABLE, ReadErrors
 from cursus.client.consumer.subscription import Subscription
-from cursus.client.consumer.warnings import offset_beyond_end_warning
+from cursus.client.consumer.warnings import moved_partitions_warning, offset_beyond_end_warning
 from cursus.client.loop_affinity import cancel_and_wait
 from cursus.client.network.responses import PartitionOffsets
 
@@ -79,27 +79,23 @@ class Partitions:
             except RETRYABLE as error:
                 await self.read_errors.report(state, error)
 
-    async def stop_fetching(self, partitions: Iterable[int]) -> None:
-        """Fetch no more records of these partitions."""
-        await cancel_and_wait([self.fetch_tasks.pop(partition) for partition in partitions])
-
-    def remove(self, partitions: Iterable[int]) -> None:
-        """Forget partitions that are no longer fetched, and warn of their uncommitted records."""
-        redelivered = []
+    async def stop_reading(self, partitions: Iterable[int]) -> None:
+        """Fetch and deliver no more records of these partitions."""
+        tasks = []
         for partition in partitions:
-            state = self.states.pop(partition)
-            state.discard_buffered()
-            if state.position > state.committed:
-                redelivered.append(partition)
-        if redelivered:
+            self.states[partition].discard_buffered()
+            self.states[partition].clear_error()
+            tasks.append(self.fetch_tasks.pop(partition, None))
+        await cancel_and_wait(tasks)
+
+    def remove(self, partitions: Iterable[int], *, has_timed_out: bool = False) -> None:
+        """Forget partitions that are no longer read, and warn of their uncommitted records."""
+        states = [self.states.pop(it) for it in partitions if it in self.states]
+        if redelivered := [it.partition for it in states if it.position > it.committed]:
             self.has_revoked_records = True
-            log.warning(
-                "group %s of %s: partitions %s have moved to another member, which gets their "
-                "uncommitted records again. This consumer can no longer commit them",
-                self._subscription.group_name,
-                self._subscription.topic_name,
-                redelivered,
-            )
+            group, topic = self._subscription.group_name, self._subscription.topic_name
+            log.warning("%s", moved_partitions_warning(group, topic, redelivered, has_timed_out))
+        self.on_change()
 
     def has_unsettled_records(self) -> bool:
         """Has the application received records that are neither committed nor taken back?"""
@@ -111,8 +107,10 @@ class Partitions:
         self.has_revoked_records = False
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
-        for partition, task in list(self.fetch_tasks.items()):
-            state = self.states[partition]
+        for partition, state in list(self.states.items()):
+            task = self.fetch_tasks.get(partition)
+            if task is None:  # the partition is revoked
+                state.seek(state.committed)
             if state.position == state.committed:
                 state.settle(state.position)
                 continue

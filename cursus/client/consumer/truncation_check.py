@@ -63,7 +63,7 @@ class TruncationCheck:
         self._reader_name = reader_name
         self._group = group
 
-    def make_error(self) -> NotFound:
+    def make_error(self, cause: str | None = None) -> NotFound:
         """Return the error for a log that is not the one that the consumer was reading."""
         get_name = self._client.shared.get_sent_name
         advice = "start a new consumer"
@@ -72,11 +72,11 @@ class TruncationCheck:
                 "after a recovery, wait until the operator has restored the offsets of group "
                 f"{get_name('group', self._group)}, and only then {advice}"
             )
-        text = (
+        cause = cause or (
             f"topic {get_name('topic', self._topic)} was deleted or truncated while it was read, "
-            f"or a recovery may have changed its offsets; {advice}"
+            "or a recovery may have changed its offsets"
         )
-        return NotFound(text, code="removed", host=str(self._client.address))
+        return NotFound(f"{cause}; {advice}", code="removed", host=str(self._client.address))
 
     async def check(self, state: PartitionState) -> None:
         """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
@@ -106,6 +106,7 @@ class TruncationCheck:
         ):
             return False
         self.has_seen_recovery = True
+        state.identity.commit_at_recovery = state.committed
         if state.identity.last_fingerprint is last:
             state.identity.last_fingerprint = current
         return True
@@ -124,14 +125,18 @@ class TruncationCheck:
                         return True
         if gap is not None and await self.read_fingerprint(partition, gap) is not None:
             return True
-        if self._group is None or not commit:
-            return False
+        return commit > 0 and self._group is not None and await self.read_commit(partition) < commit
+
+    async def read_commit(self, partition: int) -> int:
+        """Return the committed offset of the consumer's group, or 0 if there is none."""
+        if self._group is None:
+            return 0
         try:
             fields = {"group": self._group, "partition": partition}
             response = await self._ask(Command.FETCH_OFFSET, fields)
         except NotFound:
-            return True
-        return int(responses.parse_fields(response)["offset"]) < commit
+            return 0
+        return int(responses.parse_fields(response)["offset"])
 
     async def is_restored(self, partition: int, offset: int) -> bool:
         """Has a recovery written the first record from an offset on?"""

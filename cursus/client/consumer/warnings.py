@@ -34,6 +34,21 @@ def describe_other_members(group: str | None, topic: str, held: Sequence[int]) -
     return f"other members of group {group} hold {which} of {topic}"
 
 
+def moved_partitions_warning(
+    group: str | None, topic: str, partitions: Sequence[int], has_timed_out: bool
+) -> str:
+    """Say that another member repeats records, and what to change if a handover has timed out."""
+    advice = (
+        ". The application did not finish or commit them within handover_timeout, so raise that "
+        "option of the consumer, or take fewer records at a time with max_records"
+    )
+    return (
+        f"group {group} of {topic}: partitions {partitions} have moved to another member, which "
+        "gets their uncommitted records again. This consumer can no longer commit them"
+        f"{advice if has_timed_out else ''}"
+    )
+
+
 def pattern_warning(group: GroupStatus, topic: str) -> str:
     """Say why a group on a pattern can miss records, and how to leave it with its offsets."""
     new_group = f"{group.group_name}.{topic}"  # people run the command of each topic as it is

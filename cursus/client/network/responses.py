@@ -24,6 +24,7 @@ from cursus.client.errors import (
     Unavailable,
 )
 from cursus.formats.metadata import manifest as topic_manifest
+from cursus.wire.arguments import HOLDING_FIELD, parse_holding
 
 _Value = TypeVar("_Value")
 _FIELD: Final = re.compile(r"([A-Za-z_]+)=(\[[^\]]*\]|\S*)")
@@ -202,6 +203,12 @@ def parse_assignment(response: bytes) -> Assignment:
         return Assignment(values["member"], int(values["generation"]), tuple(map(int, listed)))
     except (KeyError, ValueError) as error:
         raise unexpected_response_error(response.decode("utf-8", "replace")) from error
+
+
+def parse_held_partitions(response: bytes) -> frozenset[int] | None:
+    """Return the partitions that a join holds, or ``None`` if it takes no part in handovers."""
+    text = parse_fields(response).get(HOLDING_FIELD)
+    return None if text is None else parse_holding(text, limit=len(text))
 
 
 def parse_offsets(response: bytes) -> list[PartitionOffsets]:

@@ -1,0 +1,37 @@
+"""Connect applications to a ``Site``, and damage and recover it while they run."""
+
+from cursus.client import sync
+
+
+def damage(site, topic, value):
+    """Change the key of a record that ``site.send()`` has written."""
+    (path,) = site.logs.glob(f"{topic}/*.log")
+    head, _, tail = path.read_bytes().rpartition(value)
+    with path.open("r+b") as file:
+        file.write(head + value.upper() + tail)
+
+
+def recover(site, before_reset=lambda: None, before_start=lambda: None):
+    """Take the verdict's steps. The reset of the offsets refuses the groups that have members."""
+    site.run("systemctl stop cursus")
+    commands = [step["command"] for step in site.ask()["way_out"] if step["command"]]
+    assert any(command.startswith("cursus replace") for command in commands)
+    for command in commands:
+        if command.startswith("cursus offset reset"):
+            before_reset()
+            site.run(command, allowed=(0, 1, 3))
+            return
+        site.run(command)
+        if command.startswith("cursus replace"):
+            before_start()
+    raise AssertionError(f"no step restores the offsets: {commands}")
+
+
+def connect(stack, site):
+    return stack.enter_context(sync.Client(site.environment["CURSUS_BROKER"]))
+
+
+def open_consumer(stack, site, topic, **options):
+    if "group" in options:
+        options = {"commit": None, "heartbeat": 0.1, **options}
+    return stack.enter_context(sync.Consumer(connect(stack, site), topic, **options))

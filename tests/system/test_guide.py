@@ -67,7 +67,7 @@ def test_the_examples_of_the_guide(tmp_path: Path, caplog) -> None:
         for example, shown in examples:
             example = example.replace("localhost:9000", f"127.0.0.1:{broker.port}")
             if "SIGTERM" in example:
-                assert until_stopped(example) == "EUR\n"
+                assert until_stopped(example) == ("100\n" if "remind" in example else "EUR\n")
                 continue
             if "Starlette" in example:  # two notices and a marker are there
                 assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'

@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak busy survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak busy survive deployments bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -209,10 +209,10 @@ crash: setup
 
 # A broker and its clients on virtual time, with power cuts and failing disks: 10,000 seeds.
 # MINUTES=60 runs for an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats
-# one seed. ENGINE=1 runs only the storage engine, BANK=1 transactions and event streams, and
-# BACKUPS=1 backups beside them.
+# one seed. ENGINE=1 runs only the storage engine, BANK=1 transactions and event streams,
+# BACKUPS=1 backups beside them, and HANDOVERS=1 a group whose members come, go and fail.
 simulate: setup
-	@$(CAMPAIGN) simulate/$(if $(BACKUPS),backups,$(if $(BANK),bank,$(if $(ENGINE),engine,broker))) \
+	@$(CAMPAIGN) simulate/$(or $(if $(HANDOVERS),handovers),$(if $(BACKUPS),backups),$(if $(BANK),bank),$(if $(ENGINE),engine),broker) \
 		--options="$(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM)))"
 
@@ -237,6 +237,11 @@ busy: setup
 # and go, and a handler that takes a minute.
 survive: setup
 	@$(CAMPAIGN) survive
+
+# The guide's workers as real processes, through scaling, rolling deployments and a restart of the
+# broker. BASELINE_PYTHON, the interpreter of an earlier release, compares the pauses with its own.
+deployments: setup
+	@$(CAMPAIGN) deployments
 
 # A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest.
 dependencies:

@@ -70,6 +70,12 @@ PARTS = (
         sample="--faults 2 --sample 200 --seed {seed} --jobs 1",
     ),
     Part(
+        "deployments",
+        "campaigns.deployments.campaign",
+        full="--seed 1",
+        sample="--sample 2 --seed {seed}",
+    ),
+    Part(
         "flips",
         "campaigns.flips.campaign",
         full="--count 1200 --jobs {jobs}",
@@ -124,6 +130,7 @@ PARTS = (
     _define_simulation("engine", sample=30),
     _define_simulation("bank", sample=30),
     _define_simulation("backups", sample=40),
+    _define_simulation("handovers", sample=150),
     Part(
         "beside-a-broker",
         "pytest tests/evidence/test_beside_a_broker.py",

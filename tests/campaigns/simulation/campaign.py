@@ -6,6 +6,7 @@
     python -m campaigns.simulation.campaign --engine       the engine, without the network
     python -m campaigns.simulation.campaign --bank         transactions, with the real client
     python -m campaigns.simulation.campaign --backups      backups at random moments under the bank
+    python -m campaigns.simulation.campaign --handovers    members of a group that come, go and fail
 
 For each violation, the program prints the seed and the last requests. At the end, it prints how
 often each request, accident and refused start occurred, and the command that repeats each failed
@@ -28,6 +29,7 @@ from campaigns.commands import format_failure
 from campaigns.simulation.backups import simulate_backups
 from campaigns.simulation.bank import simulate_bank
 from campaigns.simulation.broker import simulate_broker
+from campaigns.simulation.handovers import simulate_handovers
 from campaigns.simulation.run import Report, simulate
 
 #: Requests before a violation that are shown.
@@ -38,6 +40,7 @@ MODES = {
     "--engine": simulate,
     "--bank": simulate_bank,
     "--backups": simulate_backups,
+    "--handovers": simulate_handovers,
 }
 
 

@@ -1,0 +1,1 @@
+"""Deploy the workers of the guide as real processes. ``campaign`` has the invariants."""

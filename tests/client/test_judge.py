@@ -76,7 +76,7 @@ def test_a_close_that_does_not_wait_for_the_first_is_found(monkeypatch):
     shut_down = Consumer._shut_down
 
     async def once(self, timeout):
-        return {} if self._subscription.is_closed else await shut_down(self, timeout)
+        return {} if self._closed else await shut_down(self, timeout)
 
     monkeypatch.setattr(Consumer, "_shut_down", once)
     with pytest.raises(InvariantError, match=r"^close"):

@@ -114,6 +114,7 @@ class GroupAssignment:
         self._partitions = partitions
         self._states = partitions.states
         self._reset_policy = reset
+        self._heartbeat_seconds = heartbeat
         self._on_rebalance = on_rebalance
         self.membership = Membership(
             subscription.client,
@@ -166,6 +167,15 @@ class GroupAssignment:
             group = await self.membership.fetch_status()
             if is_pattern(group.topic_name):
                 log.warning("%s", pattern_warning(group, self._subscription.topic_name))
+
+    def list_offsets_to_commit(self) -> dict[int, int]:
+        """Return the offsets for a ``commit()`` without arguments.
+
+        Programs expect ``CommitFenced`` for a partition that has moved since the last heartbeat. A
+        member with handovers has already dropped it, so it lets the broker refuse those offsets.
+        """
+        revoked = self._partitions.take_revoked_offsets(self._heartbeat_seconds)
+        return (revoked if self.membership.hands_over else {}) | self.committer.list_processed()
 
     def list_held_by_others(self) -> tuple[int, ...]:
         """Return the partitions of the topic that the group has assigned to other members."""

@@ -302,6 +302,8 @@ class CommitTracker:
     ) -> None:
         self.name = name
         self.commits_on_close = commits_on_close
+        #: A handover needs to know the owner too, also without automatic commits.
+        self.hands_over = False
         #: The last reader, which begins the chain. Its ``find_current_owner()`` applies rule 2.
         self.owner: RecordOwner | None = None
         self._has_unprocessed = has_unprocessed
@@ -340,13 +342,11 @@ class CommitTracker:
         if existing_owner is not None:
             return existing_owner
         owner = RecordOwner(context)
-        if depth == _MAX_CHAIN_LENGTH:
+        if not (self.commits_on_close or self.hands_over) or depth == _MAX_CHAIN_LENGTH:
             return owner
         # The usual case: one task awaits the context directly, and is sure to get its result.
         if (task := introspection.find_sole_waiting_task(context)) is not None:
             owner.waiter = self.get_or_create_owner(task, depth + 1)
-            return owner
-        if not self.commits_on_close:  # only a handover asks for the owner, so spare the search
             return owner
         unawaited_jobs: list[Job[Any]] = []  # filled by find_waiter()
         wait = introspection.find_waiter(context, unawaited_jobs)

@@ -145,7 +145,7 @@ class Consumer:
             commit = arguments.read_commit(commit, 5.0)
             heartbeat = arguments.read_interval("heartbeat", heartbeat, 3.0)
             seconds = arguments.read_interval("handover_timeout", handover_timeout, 10.0)
-            handover_timeout = max(seconds, 0)
+            handover_timeout = seconds if seconds > 0 else 0
         push, reset = read_flag("push", push), arguments.read_reset(reset)
         if push and until:
             raise ValueError("a stream of the broker has no end; read until the end without push")
@@ -160,7 +160,7 @@ class Consumer:
         #: Set by ``cursus offset reset``, which joins a group only to commit.
         self._only_commits = False
         self._has_warned_of_commit = False
-        self._subscription = Subscription(client, topic, group, arguments.read_until(until))
+        self._topic_subscription = Subscription(client, topic, group, arguments.read_until(until))
         #: For the classes that wrap this one; see :meth:`ready`.
         self.cursor = Cursor(
             f"group {group} of {topic}", commits_on_close=group is not None and commit is not None
@@ -182,7 +182,7 @@ class Consumer:
         )
         self._loop_pauses = LoopPauses()
         self._read_partitions = Partitions(
-            self._subscription,
+            self._topic_subscription,
             self._fetcher,
             self.cursor,
             self._spawn_task,
@@ -192,11 +192,11 @@ class Consumer:
         #: The offsets of transactions whose commit has no known outcome. They keep this list.
         self._unanswered_commits: list[Progress] = []
         #: One of these two decides which partitions are read.
-        self._own_assignment = OwnAssignment(self._subscription, self._read_partitions)
+        self._own_assignment = OwnAssignment(self._topic_subscription, self._read_partitions)
         self._group_assignment: GroupAssignment | None = None
         if group is not None:
             self._group_assignment = GroupAssignment(
-                self._subscription,
+                self._topic_subscription,
                 self._read_partitions,
                 self.cursor,
                 self._fetcher.truncation_check,
@@ -218,7 +218,7 @@ class Consumer:
         self._started = False
         self._closing = asyncio.Lock()
         self._batch_watch = BatchWatch(
-            lambda: self._subscription.group_name, self._read_partitions.has_unsettled_records
+            lambda: self._topic_subscription.group_name, self._read_partitions.has_unsettled_records
         )
         #: Its ``check_call()`` refuses calls from another event loop or process while the consumer
         #: is running. Its ``check_close()`` is False in a forked child that must leave the consumer
@@ -229,11 +229,19 @@ class Consumer:
 
     # -- lifecycle --------------------------------------------------------------------------
 
+    @property
+    def _closed(self) -> bool:
+        return self._topic_subscription.is_closed
+
+    @_closed.setter
+    def _closed(self, value: bool) -> None:
+        self._topic_subscription.is_closed = value
+
     def _uses_loop(self) -> bool:
         """Must calls from another event loop be refused?"""
         # In a forked child, this holds even for a closed consumer. A read would complete the close
         # there, and so remove the parent from its group.
-        return self._started and (self._affinity.is_inherited or not self._subscription.is_closed)
+        return self._started and (self._affinity.is_inherited or not self._closed)
 
     def _migrate(self, migration: Migration) -> None:
         """Adapt to a new event loop, or to a forked process."""
@@ -265,7 +273,7 @@ class Consumer:
     async def start(self) -> None:
         """Join the group, or get the list of partitions. Raises a :class:`CursusError`."""
         self._affinity.check_call()
-        if self._started or self._subscription.is_closed:
+        if self._started or self._closed:
             return
         self._started = True
         self._loop = asyncio.get_running_loop()
@@ -285,7 +293,7 @@ class Consumer:
                 await self._own_assignment.start(self._partitions, self._start)
             definition = await self.client.topic(self.topic)
             self._fetcher.truncation_check.epoch = definition.lifecycle_epoch
-            if self._partitions is None and not self._subscription.is_closed:
+            if self._partitions is None and not self._closed:
                 self._tasks.append(self._spawn_task(self._watch_partitions()))
                 await self._handle_partition_count(definition.partitions)
                 if group is not None and not self._only_commits:
@@ -294,7 +302,7 @@ class Consumer:
             await self._shut_down(_INTERRUPTED_SECONDS)
             raise
         # Another task closed it during the start, and could not clean up all of it.
-        if self._subscription.is_closed:
+        if self._closed:
             await self._shut_down(CLOSE_SECONDS)
 
     async def close(self, timeout: float = CLOSE_SECONDS) -> Mapping[int, int]:
@@ -323,7 +331,7 @@ class Consumer:
         """
         if not self._affinity.check_close():
             return
-        self._subscription.is_closed = True
+        self._closed = True
         self._stop_delivering()
         if self.cursor.has_unprocessed and not self.wrapped:
             await self.cursor.commit_tracker.wait_for_close_waiters(introspection.current_context())
@@ -344,10 +352,10 @@ class Consumer:
         Every step can be repeated. So a later call completes a cancelled one, and commits a record
         that the reader has finished after another task closed the consumer.
         """
-        self._subscription.is_closed = True
+        self._closed = True
         self._stop_delivering()
         group, uncommitted = self._group_assignment, {}
-        tasks = [*self._list_tasks(), *(group.membership.stop() if group else ())]
+        tasks = [*self._list_own_tasks(), *(group.membership.stop() if group else ())]
         async with self._closing:
             deadline = asyncio.get_running_loop().time() + timeout
             await cancel_and_wait([task for task in tasks if not task.done()])
@@ -382,12 +390,12 @@ class Consumer:
         task.add_done_callback(self._on_task_ended)
         return task
 
-    def _list_tasks(self) -> list[asyncio.Task[None]]:
+    def _list_own_tasks(self) -> list[asyncio.Task[None]]:
         return [*self._read_partitions.fetch_tasks.values(), *self._tasks]
 
     def _on_task_ended(self, task: asyncio.Task[None]) -> None:
         """Report the error of a task, unless this consumer has cancelled it."""
-        if self._subscription.is_closed or task not in self._list_tasks():
+        if self._closed or task not in self._list_own_tasks():
             if not task.cancelled():
                 task.exception()
         elif task.cancelled():
@@ -450,9 +458,9 @@ class Consumer:
                     state.processed = state.position
                     state.position = record.offset + 1
                     return record
-        return await self._read_next()
+        return await self._take_for_iteration()
 
-    async def _read_next(self) -> Record:
+    async def _take_for_iteration(self) -> Record:
         """Serve ``async for`` where its fast path does not apply."""
         cursor = self.cursor
         cursor.next_clock_position = 0
@@ -543,7 +551,7 @@ class Consumer:
             await self.cursor.commit_tracker.wait_for_search()
         if not self.wrapped and self._loop_pauses.is_due():
             await self._loop_pauses.pause()
-        if not self._subscription.is_closed:
+        if not self._closed:
             try:
                 async with asyncio.timeout(read_seconds("timeout", timeout)):
                     with self._batch_watch.reading(), self._note_waiting():
@@ -552,10 +560,10 @@ class Consumer:
             except TimeoutError as error:
                 if error is self._error:  # such as one from ``on_rebalance``
                     raise
-                topic = self._subscription.topic_name
+                topic = self._topic_subscription.topic_name
                 text = f"no record of {topic} arrived in time; you can ask again"
                 raise TimeoutError(text) from None
-        if self._subscription.is_closed:
+        if self._closed:
             # The program may end with its loop, so the close must be complete.
             await self._shut_down(CLOSE_SECONDS)
         return False
@@ -564,7 +572,7 @@ class Consumer:
         """Wait until the cursor has a page. Return False if the consumer has ended."""
         if not self._started:
             raise ClientClosed("the consumer was not started", code="not_started")
-        while not self._subscription.is_closed:
+        while not self._closed:
             if self._error is not None:
                 raise self._take_final_error(self._error)
             self._read_partitions.read_errors.retry()
@@ -572,7 +580,7 @@ class Consumer:
                 return True
             if self._read_partitions.begin_turn():
                 return True
-            if self._is_at_end():
+            if self._has_fetched_to_end():
                 break
             if self._group_assignment is not None:
                 self._group_assignment.warn_of_waiting()
@@ -580,7 +588,7 @@ class Consumer:
             await self._state_changed.wait()
         return False
 
-    def _is_at_end(self) -> bool:
+    def _has_fetched_to_end(self) -> bool:
         """Has a read with ``until="end"`` fetched all of its partitions?"""
         states, group = self._partition_states.values(), self._group_assignment
         has_fetched_all = bool(states) and all(state.at_end for state in states)
@@ -647,12 +655,12 @@ class Consumer:
         if offsets is None:
             self._batch_watch.note_commit()
             self.cursor.mark_processed()
-            offsets = self._group_assignment.committer.list_processed()
+            offsets = self._group_assignment.list_offsets_to_commit()
         if offsets:
             offsets = arguments.read_offsets(offsets, self.topic)
             if not self._has_warned_of_commit and (transaction := find_open_transaction()):
                 self._has_warned_of_commit = True
-                name = str(self._subscription.group_name)
+                name = str(self._topic_subscription.group_name)
                 log.warning("%s", separate_commit_warning(self, name, transaction))
             await self._group_assignment.committer.commit_owned(
                 offsets, read_seconds("timeout", timeout, self.client.timeout)
@@ -682,7 +690,7 @@ class Consumer:
             raise ValueError("the consumer of a transaction needs a group and commit=None")
         # A change of the group fences every transaction, so a handover would only delay others.
         membership = self._group_assignment.membership
-        membership.handover_seconds = None
+        membership.handover_seconds, self.cursor.commit_tracker.hands_over = None, False
         if membership.hands_over:
             self.rejoin()
 
@@ -709,7 +717,7 @@ class Consumer:
             may_be_duplicated |= committed != state.committed
             state.committed = committed or state.committed  # see LostCommits.restore()
         if may_be_duplicated:
-            group, topic = self._subscription.group_name, self._subscription.topic_name
+            group, topic = self._topic_subscription.group_name, self._topic_subscription.topic_name
             text = (
                 f"group {group} has moved on since the records of {topic} were read; "
                 "drop them, and read from the consumer again"
@@ -726,7 +734,7 @@ class Consumer:
 
     async def rewind(self) -> None:
         """Deliver the uncommitted records again, because their transaction did not commit."""
-        if self._subscription.is_closed or self._affinity.is_loop_closed:
+        if self._closed or self._affinity.is_loop_closed:
             return
         self._affinity.check_call()
         self._batch_watch.note_abort()

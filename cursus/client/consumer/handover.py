@@ -80,6 +80,7 @@ class Handover:
         """Begin to release partitions, after the first join."""
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.current_thread()
         _local_members[id(self)] = self
+        self._cursor.commit_tracker.hands_over = True
         self._membership.start_task(self._run())
 
     async def follow_assignment(self, assigned: Sequence[int]) -> None:

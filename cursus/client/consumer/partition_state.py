@@ -17,6 +17,7 @@ order, and its cursor hands their records to the application. The offsets are::
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -62,6 +63,8 @@ class PartitionState:
         self.stop_offset = stop_offset
         self.at_end = stop_offset is not None and position >= stop_offset
         self.last_response_time = 0.0
+        #: When the consumer learned that the partition is no longer assigned to it.
+        self.revoked_at = math.inf
         #: Has a request for this partition ended, with or without a response?
         self.was_requested = False
         #: Since when the broker has not responded, or ``None``.

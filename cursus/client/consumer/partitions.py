@@ -49,6 +49,7 @@ class Partitions:
         self.on_change = on_change
         #: Has the application received uncommitted records of a partition that is now revoked?
         self.has_revoked_records = False
+        self._revoked: dict[int, PartitionState] = {}
         self._subscription = subscription
         self._fetcher = fetcher
         self._cursor = cursor
@@ -81,21 +82,34 @@ class Partitions:
 
     async def stop_reading(self, partitions: Iterable[int]) -> None:
         """Fetch and deliver no more records of these partitions."""
-        tasks = []
+        tasks, now = [], asyncio.get_running_loop().time()
         for partition in partitions:
-            self.states[partition].discard_buffered()
-            self.states[partition].clear_error()
+            state = self.states[partition]
+            state.revoked_at = min(state.revoked_at, now)
+            state.discard_buffered()
+            state.clear_error()
             tasks.append(self.fetch_tasks.pop(partition, None))
         await cancel_and_wait(tasks)
 
     def remove(self, partitions: Iterable[int], *, has_timed_out: bool = False) -> None:
         """Forget partitions that are no longer read, and warn of their uncommitted records."""
         states = [self.states.pop(it) for it in partitions if it in self.states]
-        if redelivered := [it.partition for it in states if it.position > it.committed]:
-            self.has_revoked_records = True
+        if uncommitted := {it.partition: it for it in states if it.position > it.committed}:
+            self._revoked |= uncommitted
+            self.has_revoked_records, redelivered = True, list(uncommitted)
             group, topic = self._subscription.group_name, self._subscription.topic_name
             log.warning("%s", moved_partitions_warning(group, topic, redelivered, has_timed_out))
         self.on_change()
+
+    def take_revoked_offsets(self, seconds: float) -> dict[int, int]:
+        """Return the uncommitted positions of the partitions revoked in the last seconds, once."""
+        revoked, self._revoked = self._revoked, {}
+        since = asyncio.get_running_loop().time() - seconds
+        return {
+            partition: state.position
+            for partition, state in revoked.items()
+            if state.revoked_at >= since and partition not in self.states
+        }
 
     def has_unsettled_records(self) -> bool:
         """Has the application received records that are neither committed nor taken back?"""
@@ -104,7 +118,7 @@ class Partitions:
     async def rewind(self) -> None:
         """Deliver the uncommitted records again."""
         self._cursor.abandon()
-        self.has_revoked_records = False
+        self.has_revoked_records, self._revoked = False, {}
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
         for partition, state in list(self.states.items()):
@@ -128,6 +142,9 @@ class Partitions:
         if self._last_turn is not None:
             self._last_turn.close_exhausted_page()
         if (state := self._choose_next()) is None:
+            # A thread can exhaust a page after its turn, and that page may have the last free slot.
+            for other in self.states.values():
+                other.close_exhausted_page()
             return False
         if not state.has_records:
             raise self.read_errors.take(state)

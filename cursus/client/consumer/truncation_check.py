@@ -68,13 +68,13 @@ class TruncationCheck:
         get_name = self._client.shared.get_sent_name
         advice = "start a new consumer"
         if self._group is not None:
-            advice = (
-                "after a recovery, wait until the operator has restored the offsets of group "
-                f"{get_name('group', self._group)}, and only then {advice}"
+            advice += (
+                ", but after a recovery, first wait until the operator has restored the offsets of "
+                f"group {get_name('group', self._group)}"
             )
         cause = cause or (
             f"topic {get_name('topic', self._topic)} was deleted or truncated while it was read, "
-            "or a recovery may have changed its offsets"
+            "or a restore or a recovery may have changed its offsets"
         )
         return NotFound(f"{cause}; {advice}", code="removed", host=str(self._client.address))
 

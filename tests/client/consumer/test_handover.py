@@ -8,7 +8,7 @@ from server.running import RunningBroker
 
 from client import runners
 from cursus.client import Client as AsyncClient
-from cursus.client import Consumer, Producer, TransactionAborted, sync
+from cursus.client import CommitFenced, Consumer, Producer, TransactionAborted, sync
 from cursus.client.consumer.membership import Membership
 from cursus.server.commands import groups
 
@@ -88,14 +88,18 @@ async def test_a_partition_moves_after_the_current_batch(group, caplog):
     assert not caplog.messages
 
 
-@in_group
-async def test_the_manual_commit_of_the_current_batch_succeeds(group, caplog):
-    owner = await group.join(commit=None)
-    await owner.get_many(max_records=3)
-    newcomer = await group.read_elsewhere()
-    await asyncio.sleep(4)
-    await owner.commit()
-    assert await newcomer == (3, 4)
+@pytest.mark.parametrize("detour", ["task", "gather", "wait"])
+def test_the_manual_commit_of_the_current_batch_succeeds(runner, detour):
+    async def main():
+        async with Group(runner) as group:
+            owner = await group.join(commit=None)
+            await runner.call_indirectly(detour, lambda: owner.get_many(max_records=3))
+            newcomer = await group.read_elsewhere()
+            await asyncio.sleep(4)
+            await owner.commit()
+            assert await newcomer == (3, 4)
+
+    runner.run(main())
 
 
 @in_group
@@ -133,6 +137,7 @@ def test_a_hung_owner_loses_its_partition_after_the_timeout(runner, caplog, opti
             await asyncio.sleep(200)
             assert await newcomer == (1, seconds)
             assert "within handover_timeout" in caplog.text
+            await owner.commit()
 
     runner.run(main())
 
@@ -178,6 +183,8 @@ def test_members_of_one_task_do_not_wait_for_each_other(runner, commit, detour):
             await call(newcomer.start)
             assert (await call(newcomer.get)).offset == (1 if commit else 0)
             assert runner.loop.time() - began < 0.2
+            with pytest.raises(CommitFenced):
+                await owner.commit()
             await owner.commit()
             assert await group.client.committed("g", "t", 0) == (1 if commit else 0)
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal
@@ -29,6 +29,7 @@ from cursus.client.consumer.fetcher import Reset
 from cursus.client.consumer.handover import Handover
 from cursus.client.consumer.lost_commits import LostCommits
 from cursus.client.consumer.membership import Membership
+from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.partitions import Partitions
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.consumer.truncation_check import TruncationCheck
@@ -37,7 +38,7 @@ from cursus.client.consumer.warnings import (
     pattern_warning,
     unread_partitions_warning,
 )
-from cursus.client.errors import CursusError, NotFound
+from cursus.client.errors import CommitFenced, CursusError, NotFound
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import PartitionOffsets
 from cursus.client.transaction import Progress
@@ -168,14 +169,29 @@ class GroupAssignment:
             if is_pattern(group.topic_name):
                 log.warning("%s", pattern_warning(group, self._subscription.topic_name))
 
-    def list_offsets_to_commit(self) -> dict[int, int]:
-        """Return the offsets for a ``commit()`` without arguments.
+    async def commit_received(self, commit: Callable[[dict[int, int]], Awaitable[None]]) -> None:
+        """Serve a ``commit()`` without arguments, by passing its offsets to ``commit``."""
+        removed = [it for it in self._list_just_removed().values() if it.position > it.committed]
+        offsets = {state.partition: state.position for state in removed}
+        try:
+            await commit(offsets | self.committer.list_processed())
+        except CommitFenced as error:
+            for partition in error.offsets:
+                self._partitions.removed.pop(partition, None)
+            raise
+        for state in removed:
+            state.committed = max(state.committed, offsets[state.partition])
+            state.settle(state.committed)
 
-        Programs expect ``CommitFenced`` for a partition that has moved since the last heartbeat. A
-        member with handovers has already dropped it, so it lets the broker refuse those offsets.
+    def _list_just_removed(self) -> dict[int, PartitionState]:
+        """Return the partitions that were lost with uncommitted records within one heartbeat.
+
+        Without handovers, a member would not know that yet, and programs rely on the effects. So
+        their ``commit()`` still raises ``CommitFenced``, and a partition that returns continues.
         """
-        revoked = self._partitions.take_revoked_offsets(self._heartbeat_seconds)
-        return (revoked if self.membership.hands_over else {}) | self.committer.list_processed()
+        since = asyncio.get_running_loop().time() - self._heartbeat_seconds
+        removed = self._partitions.removed if self.membership.hands_over else {}
+        return {key: state for key, state in removed.items() if state.revoked_at >= since}
 
     def list_held_by_others(self) -> tuple[int, ...]:
         """Return the partitions of the topic that the group has assigned to other members."""
@@ -239,7 +255,12 @@ class GroupAssignment:
         if not has_commit and len(commits) < len(logs):
             await self._lost_commits.remember_logs(logs)
         gained = [partition for partition in gained if partition not in unsafe]
+        # An application that was told of the loss may have dropped the work on those records.
+        removed = self._list_just_removed() if self._on_rebalance is None else {}
         for partition in gained:
+            if partition in removed and commits[partition] <= removed[partition].position:
+                self._partitions.resume(removed[partition])
+                continue
             # A group on a pattern can have more partitions than one of its topics.
             empty = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
             log_offsets = logs[partition] if partition < len(logs) else empty

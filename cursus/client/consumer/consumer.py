@@ -33,6 +33,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from sys import exception
 from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
@@ -44,6 +45,7 @@ from cursus.client.batches import Record
 from cursus.client.client import Client
 from cursus.client.consumer.assignment import GroupAssignment, OwnAssignment
 from cursus.client.consumer.assignment import Start as Start
+from cursus.client.consumer.commits import Committer
 from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.partitions import Partitions
@@ -652,17 +654,24 @@ class Consumer:
         if self._group_assignment is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         self._group_assignment.committer.has_manual_commits = True
+        commit = partial(self._send_manual_commit, self._group_assignment.committer, timeout)
         if offsets is None:
             self._batch_watch.note_commit()
             self.cursor.mark_processed()
-            offsets = self._group_assignment.list_offsets_to_commit()
+            await self._group_assignment.commit_received(commit)
+        else:
+            await commit(offsets)
+
+    async def _send_manual_commit(
+        self, committer: Committer, timeout: float | None, offsets: Mapping[int, int]
+    ) -> None:
         if offsets:
             offsets = arguments.read_offsets(offsets, self.topic)
             if not self._has_warned_of_commit and (transaction := find_open_transaction()):
                 self._has_warned_of_commit = True
                 name = str(self._topic_subscription.group_name)
                 log.warning("%s", separate_commit_warning(self, name, transaction))
-            await self._group_assignment.committer.commit_owned(
+            await committer.commit_owned(
                 offsets, read_seconds("timeout", timeout, self.client.timeout)
             )
             if any(

@@ -84,7 +84,14 @@ class Handover:
         self._membership.start_task(self._run())
 
     async def follow_assignment(self, assigned: Sequence[int]) -> None:
-        """Stop delivering the partitions that are no longer assigned to this member."""
+        """Stop delivering the partitions that are no longer assigned to this member.
+
+        Those that have come back before their release simply continue.
+        """
+        self._forget_removed()
+        for state in [it for it in self._deadlines if it.partition in assigned]:
+            del self._deadlines[state]
+            self._partitions.resume(state)
         deadline = asyncio.get_running_loop().time() + (self._membership.handover_seconds or 0)
         revoked = self._partitions.states.keys() - set(assigned)
         for partition in sorted(revoked):
@@ -148,17 +155,20 @@ class Handover:
 
     async def _release(self, states: list[PartitionState]) -> None:
         """Commit these partitions and give them up. After a failed commit, try again later."""
+        revocations = {state: state.revoked_at for state in states}
+        deadline = min(self._deadlines[state] for state in states)
         pending = self._committer.list_automatic()
         offsets = {it.partition: pending[it.partition] for it in states if it.partition in pending}
         try:
             await self._committer.send(offsets, None)
         except CursusError:  # such as after a restart of the broker, which needs a join first
             self._membership.rejoin()
-            if not all(map(self._is_overdue, states)):
+            if asyncio.get_running_loop().time() < deadline:
                 await asyncio.sleep(_COMMIT_RETRY_SECONDS)
                 return
+        # During the commit, a join may have dropped a partition, or brought it back.
         self._forget_removed()
-        if released := [it for it in states if it in self._deadlines]:
+        if released := [it for it in self._deadlines if it.revoked_at == revocations.get(it)]:
             late = [it for it in released if self._is_overdue(it) and not self._is_finished(it)]
             partitions = [state.partition for state in released]
             self._partitions.remove(partitions, has_timed_out=bool(late))

@@ -202,9 +202,13 @@ class PartitionState:
         self.clear_error()
         if not self.has_batch:
             self._settled = offset
-        self.processed = self.position = self._records_end = offset
-        self.fetch_offset = self.scanned_offset = offset
-        self.at_end = self.stop_offset is not None and offset >= self.stop_offset
+        self.processed = self.position = offset
+        self.refetch()
+
+    def refetch(self) -> None:
+        """Fetch from ``position`` on, after the fetched records were discarded."""
+        self.fetch_offset = self.scanned_offset = self._records_end = self.position
+        self.at_end = self.stop_offset is not None and self.position >= self.stop_offset
 
     def skip_committed(self, commit: int) -> None:
         """Continue at the group's commit, if another member has read further in the meantime."""

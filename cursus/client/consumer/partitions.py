@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
@@ -49,7 +50,8 @@ class Partitions:
         self.on_change = on_change
         #: Has the application received uncommitted records of a partition that is now revoked?
         self.has_revoked_records = False
-        self._revoked: dict[int, PartitionState] = {}
+        #: The partitions that were removed with uncommitted records, until they are read again.
+        self.removed: dict[int, PartitionState] = {}
         self._subscription = subscription
         self._fetcher = fetcher
         self._cursor = cursor
@@ -64,6 +66,7 @@ class Partitions:
             topic, group = subscription.topic_name, subscription.group_name
             text = offset_beyond_end_warning(topic, partition, position, log_offsets.latest, group)
             log.warning("%s", text)
+        self.removed.pop(partition, None)
         end = log_offsets.latest if subscription.until_end else None
         self._start_fetching(PartitionState(partition, position, end, LogIdentity(log_offsets)))
 
@@ -95,21 +98,18 @@ class Partitions:
         """Forget partitions that are no longer read, and warn of their uncommitted records."""
         states = [self.states.pop(it) for it in partitions if it in self.states]
         if uncommitted := {it.partition: it for it in states if it.position > it.committed}:
-            self._revoked |= uncommitted
+            self.removed |= uncommitted
             self.has_revoked_records, redelivered = True, list(uncommitted)
             group, topic = self._subscription.group_name, self._subscription.topic_name
             log.warning("%s", moved_partitions_warning(group, topic, redelivered, has_timed_out))
         self.on_change()
 
-    def take_revoked_offsets(self, seconds: float) -> dict[int, int]:
-        """Return the uncommitted positions of the partitions revoked in the last seconds, once."""
-        revoked, self._revoked = self._revoked, {}
-        since = asyncio.get_running_loop().time() - seconds
-        return {
-            partition: state.position
-            for partition, state in revoked.items()
-            if state.revoked_at >= since and partition not in self.states
-        }
+    def resume(self, state: PartitionState) -> None:
+        """Read a revoked partition again, from the position of the application."""
+        self.removed.pop(state.partition, None)
+        state.revoked_at = math.inf
+        state.refetch()
+        self._start_fetching(state)
 
     def has_unsettled_records(self) -> bool:
         """Has the application received records that are neither committed nor taken back?"""
@@ -118,7 +118,7 @@ class Partitions:
     async def rewind(self) -> None:
         """Deliver the uncommitted records again."""
         self._cursor.abandon()
-        self.has_revoked_records, self._revoked = False, {}
+        self.has_revoked_records, self.removed = False, {}
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
         for partition, state in list(self.states.items()):

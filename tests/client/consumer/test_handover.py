@@ -191,6 +191,38 @@ def test_members_of_one_task_do_not_wait_for_each_other(runner, commit, detour):
     runner.run(main())
 
 
+@pytest.mark.parametrize("commit", [5, None])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_partition_that_returns_at_once_continues(runner, commit, is_released):
+    async def visit(group):
+        async with group.make_member():
+            pass
+
+    async def main():
+        async with Group(runner) as group:
+            owner = await group.join(commit=commit)
+            await owner.get()
+            await owner.commit()
+            await owner.get()
+            await (
+                visit(group) if is_released else runner.close_from_elsewhere(lambda: visit(group))
+            )
+            assert (await owner.get(timeout=1)).offset == 2
+            await owner.commit()
+            assert await group.client.committed("g", "t", 0) == 3
+
+    runner.run(main())
+
+
+@in_group
+async def test_an_application_that_was_told_of_a_loss_gets_its_records_again(group, caplog):
+    owner = await group.join(commit=None, on_rebalance=lambda *_: None)
+    await owner.get()
+    async with group.make_member():
+        pass
+    assert (await owner.get(timeout=1)).offset == 0
+
+
 @pytest.mark.parametrize("has_transacted", [False, True])
 def test_a_transaction_is_fenced_and_delays_nobody(runner, has_transacted):
     async def main():

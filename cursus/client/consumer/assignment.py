@@ -150,6 +150,7 @@ class GroupAssignment:
         if self.membership.handover_seconds is not None and self.membership.is_active:
             self.handover.start()
             await self.handover.wait_for_partitions()
+            self._warn_of_slow_handover()
 
     async def handle_partition_count(self, count: int) -> None:
         """Warn if the topic has partitions that the group does not read."""
@@ -209,6 +210,19 @@ class GroupAssignment:
             self._has_warned_of_waiting = True
             others = describe_other_members(subscription.group_name, subscription.topic_name, held)
             log.warning("%s; waiting until one becomes free", others)
+
+    def _warn_of_slow_handover(self) -> None:
+        """Say why a read to the end will take longer, as after a member was killed."""
+        subscription = self._subscription
+        if (
+            subscription.until_end
+            and self.membership.is_active
+            and (awaited := self.handover.list_awaited())
+        ):
+            others = describe_other_members(
+                subscription.group_name, subscription.topic_name, awaited
+            )
+            log.warning("%s; waiting until they hand over, or their session times out", others)
 
     async def _check_before_join(self) -> None:
         await self._lost_commits.check_before_join()

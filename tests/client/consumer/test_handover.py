@@ -166,6 +166,7 @@ async def test_a_read_to_the_end_waits_for_its_partitions(group, caplog):
     with pytest.raises(TimeoutError):
         await owner.get(timeout=0.01)
     assert await newcomer == list(range(1, 10))
+    assert "hold partition 0 of t; waiting until they hand over" in caplog.text
 
 
 @pytest.mark.parametrize("commit", [5, None])

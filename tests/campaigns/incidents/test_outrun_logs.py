@@ -1,6 +1,7 @@
 """A log has lost its end, and a broker may have given the lost offsets to new records."""
 
 import json
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -31,6 +32,7 @@ def outrun(logs, history):  # noqa: F811
         for part in parts:
             swap(logs, history, part)
         if late:
+            time.sleep(0.05)  # the verdict takes file times within 20 ms for the same moment
             with BlockingRuntime.start(str(logs)) as runtime:
                 runtime.storage.publish("rides", 0, [Record(payload=value) for value in late])
         return logs

@@ -51,7 +51,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
 @pytest.mark.parametrize(
     ("target", "parts", "ending"),
     [
-        ("campaigns SEED=7", 24, "--campaign-seed 248625622"),
+        ("campaigns SEED=7", 26, "--campaign-seed 248625622"),
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
         ("incidents JOBS=4", 7, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),

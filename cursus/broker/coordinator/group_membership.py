@@ -234,7 +234,7 @@ class Membership:
             member = Member(
                 self._new_id(members, name), last_seen_ns=0, heartbeat=0, partitions=range(0)
             )
-            members.by_id[member.id] = self.mark_alive(member)
+            members.by_id[member.id] = self._mark_alive(member)
             members.rebalance(self._wall_clock())
         member.handover_ns = None if handover is None else handover.timeout_ns
         if handover is not None:
@@ -243,7 +243,7 @@ class Membership:
                 members.holds.reserve(existing, self._monotonic_clock() + self._session_ns)
             members.holds.claim(member, {it for it in handover.holding or () if it in existing})
         self._update_holds(members)
-        return self.mark_alive(member)
+        return self._mark_alive(member)
 
     def _update_holds(self, members: Members) -> None:
         # A member can take a session to learn that it must release a partition.
@@ -279,10 +279,9 @@ class Membership:
 
     def heartbeat(self, group: str, member: str, generation: int) -> Member:
         """Record that a member is alive. Raises :class:`FencedError`."""
-        return self.mark_alive(self.require_member(group, member, generation))
+        return self._mark_alive(self.require_member(group, member, generation))
 
-    def mark_alive(self, member: Member) -> Member:
-        """Record that a member has just sent a request, and return it."""
+    def _mark_alive(self, member: Member) -> Member:
         member.last_seen_ns = self._monotonic_clock()
         member.heartbeat = self._wall_clock()
         return member

@@ -279,7 +279,8 @@ def sync(call: Call) -> Outcome:
     group, member = _require_member(call)
     if member.handover_ns is not None and (seconds := parse_wait_seconds(call)):
         return _sync_after_change(call, group, member, seconds)
-    return _membership_response(call, group, call.services.members.mark_alive(member))
+    _record_heartbeat(call, group, member)
+    return _membership_response(call, group, member)
 
 
 async def _sync_after_change(
@@ -319,8 +320,12 @@ async def _sync_after_change(
 def heartbeat(call: Call) -> bytes:
     """Record that a member is alive."""
     group, member = _require_member(call)
-    call.services.members.mark_alive(member)
+    _record_heartbeat(call, group, member)
     return ok(member=member.id, generation=call.services.members.members_of(group).generation)
+
+
+def _record_heartbeat(call: Call, group: GroupState, member: Member) -> None:
+    call.services.members.heartbeat(group.name, member.id, call.require_generation())
 
 
 def _require_member(call: Call) -> tuple[GroupState, Member]:

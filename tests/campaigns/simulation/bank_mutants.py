@@ -78,7 +78,7 @@ def _mutant_case(
 
 MUTANTS: Final = (
     _mutant_case(
-        "stages before the disk", transactions, "_respond_when_durable", _at_once, 72, "there"
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 74, "there"
     ),
     _mutant_case(
         "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 1, "fenced"

@@ -315,8 +315,8 @@ def test_a_returning_member_skips_what_its_group_has_committed(
             for dispatch in held_back:
                 dispatch()
             await producer.send("t", "after it")
-            assert (await member.get()).offset == 11
-            has_left = False
+            record, has_left = await member.get(), False
+            assert record.offset == 11
 
     monkeypatch.setattr(AsyncClient, "ask", ask_unless_away)
     away, has_left = AsyncClient("broker", dial=dial, random=runner.host.rng), False

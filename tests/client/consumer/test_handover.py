@@ -21,18 +21,19 @@ def runner():
 
 
 class Group(AsyncExitStack):
-    """A topic with one partition of ten records. Each new member takes the partition over."""
+    """A topic with ten records in partition 0, which each new member takes over."""
 
-    def __init__(self, runner):
+    def __init__(self, runner, partitions=1):
         super().__init__()
+        self._partitions = partitions
         self.runner, self._names = runner, iter("987654321")
 
     async def __aenter__(self):
         self.client = await self.enter_async_context(self.runner.client())
-        await self.client.create_topic("t", 1)
+        await self.client.create_topic("t", self._partitions)
         async with Producer(self.client) as producer:
             for number in range(10):
-                await producer.put("t", str(number))
+                await producer.put("t", str(number), partition=0)
         return self
 
     def make_member(self, client=None, **options):
@@ -152,20 +153,23 @@ async def test_a_close_from_another_task_leaves_and_repeats_one_record(group, ca
     assert await (await group.read_elsewhere()) == (1, 0)
 
 
-@in_group
-async def test_a_read_to_the_end_waits_for_its_partitions(group, caplog):
-    owner = await group.join()
-    await owner.get()
+def test_a_read_to_the_end_waits_for_all_its_partitions(runner, caplog):
+    """The newcomer gets the empty partition 1 at once."""
 
-    async def read_to_end():
+    async def read_to_end(group):
         async with group.make_member(until="end") as consumer:
             return [record.offset async for record in consumer]
 
-    newcomer = asyncio.ensure_future(read_to_end())
-    await asyncio.sleep(5)
-    with pytest.raises(TimeoutError):
-        await owner.get(timeout=0.01)
-    assert await newcomer == list(range(1, 10))
+    async def main():
+        async with Group(runner, partitions=4) as group:
+            owner = await group.join()
+            await owner.get()
+            newcomer = asyncio.ensure_future(read_to_end(group))
+            await asyncio.sleep(5)
+            await ask_for_more(owner)
+            assert await newcomer == list(range(1, 10))
+
+    runner.run(main())
     assert "hold partition 0 of t; waiting until they hand over" in caplog.text
 
 

@@ -206,6 +206,9 @@ def check_with_sql(found: CommittedData, log_dir: Path, database: Path) -> None:
         check_invariant("sql", offsets == wanted, f"the offsets {offsets} are not {wanted}")
         check_invariant("sql", rows(_EVENTS) == found.events, "the histories differ")
         saved = rows("select cast(key as text), version from aggregate_snapshots where current")
+        if rows("select 1 from findings where code = 'snapshot_zeroed'"):
+            # The zeros of a power cut read as a snapshot without a key, which no client requests.
+            saved = [row for row in saved if row != ("", 0)]
         versions = {key: version for key, (version, _) in found.snapshots.items()}
         check_invariant("sql", dict(saved) == versions, f"the snapshots {saved} are not {versions}")
         for view in ("aggregate_gaps", "producer_gaps", "offset_losses"):

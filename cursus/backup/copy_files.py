@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from cursus import layout
 from cursus.backup.channel import OpenFile
+from cursus.evidence.fs.bad_blocks import read_up_to
 from cursus.evidence.fs.hashing import digest_of_hole, zeros
 from cursus.findings import Finding
 from cursus.formats.segment.offset_index import clear_entries_from
@@ -111,7 +112,7 @@ def read_chunks(
     """
     while start < end:
         length = min(_CHUNK_BYTES, end - start)
-        data = file.pread(length, start)
+        data = read_up_to(file, length, start)
         if len(data) < length:
             raise OSError(errno.EIO, "the file has become shorter")
         yield start, data if log_size is None else clear_entries_from(data, log_size)

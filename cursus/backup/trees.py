@@ -18,6 +18,7 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.fs.bad_blocks import read_up_to
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.host.attributes import Attributes
 from cursus.host.room import DiskSpace
@@ -172,7 +173,7 @@ def has_same_bytes(
             position = min(original.skip_hole_for_copy(position), copy.skip_reported_hole(position))
             if position >= size:
                 break
-            data = original.pread(min(_CHUNK_BYTES, size - position), position)
+            data = read_up_to(original, min(_CHUNK_BYTES, size - position), position)
             if not data or data != copy.pread(_CHUNK_BYTES, position):
                 return False
             position += len(data)
@@ -201,7 +202,7 @@ def copy_file(
         position = 0
         while (position := original.skip_hole_for_copy(position)) < size:
             with _errors_with_path(path):
-                data = original.pread(min(_CHUNK_BYTES, size - position), position)
+                data = read_up_to(original, min(_CHUNK_BYTES, size - position), position)
             if not data:
                 break  # the file has become shorter, which ``_open_unchanged`` reports
             # An index is mostly one hole, which begins inside its first piece.

@@ -35,6 +35,7 @@ from typing import Final, NamedTuple, Self
 from cursus import layout
 from cursus.evidence.checksums import find_first_mismatch
 from cursus.evidence.errors import LogDirectoryError as LogDirectoryError
+from cursus.evidence.fs.bad_blocks import BadBlocks
 from cursus.evidence.fs.entry_findings import (
     report_concurrent_change,
     report_unreadable,
@@ -72,6 +73,8 @@ _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
 #: one. This does not apply to logs, indexes and the manifest.
 _REPLACED_BY_BROKER: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
+#: Only a scan of a log can go on after a bad block.
+_LOGS: Final = {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}
 
 
 def _is_path_below_root(path: str) -> bool:
@@ -119,6 +122,7 @@ class LogDirectory:
         self._caller_holds_lock = holds_lock
         self._listing = Listing(children={"": []})
         self._cached_directory: _OpenDirectory | None = None
+        self._bad_blocks = BadBlocks()
         # Files below this size are scanned in groups.
         self._small_segments = SmallSegments(DEFAULT_TUNING.min_vectorized_bytes)
         self.in_use: bool | None = None
@@ -312,6 +316,12 @@ class LogDirectory:
         Raises :class:`UnreadableError` if the path is not below the log directory, or if the file
         is missing, is unreadable, is not a regular file, or was replaced after the walk.
         """
+        file = self._open_file(path)
+        if (entry := self.get(path)) and entry.kind in _LOGS:
+            file.bad_blocks = self._bad_blocks
+        return file
+
+    def _open_file(self, path: str) -> EvidenceFile:
         entry = self._listing.entries.get(path)
         held_fd = self._listing.held_fds.get(path)
         if entry is not None and held_fd is not None:

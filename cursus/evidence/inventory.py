@@ -46,6 +46,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
+from cursus.replay.losses import has_bad_blocks
 from cursus.replay.rows.snapshot_runs import ConsumerBatch, Run
 from cursus.replay.survey.partition_files import segment_ref
 from cursus.replay.survey.topics import find_unreadable_entries
@@ -418,7 +419,7 @@ class _Collector:
         # Stop at the first record of an older release, without reading the rest of the file.
         ref = replace(ref, skips_older=True)
         scan = self._scan(ref, self._decode_consumer_records if ref.internal else None)
-        if scan.end == "unreadable":
+        if scan.end == "unreadable" or any(map(has_bad_blocks, scan.findings)):
             reason = scan.findings[-1].message if scan.findings else "cannot be read"
             raise InventoryError("segment_unreadable", f"{entry.path}: {reason}")
         self._report_record_problems(scan)

@@ -24,7 +24,7 @@ from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.replay import release
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.losses import select_faults
+from cursus.replay.losses import has_bad_blocks, select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import (
     OLDER_PART,
@@ -198,6 +198,8 @@ def _classify(item: Finding, plan: Plan) -> Kind:
     """Return the kind of incident that a finding shows by itself."""
     if release.is_only_about_format(item):
         return "unknown"
+    if has_bad_blocks(item):
+        return "damaged_bytes"
     if item.code == "producer_checkpoint_ahead_of_log" and item.detail.get("explained"):
         return "crash"  # the broker writes the records when it finishes the commit
     if item.code == "committed_offset_behind_journal":

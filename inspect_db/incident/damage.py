@@ -22,7 +22,7 @@ from cursus.findings import Finding
 from cursus.formats.recovery.salvage_report import ChangedRecord
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import is_marked_tail, is_unsynced_tail
+from cursus.replay.losses import has_bad_blocks, is_marked_tail, is_unsynced_tail
 from cursus.replay.suspects import (
     StoragePart,
     collect_names,
@@ -93,7 +93,8 @@ class Damage:
         faults = [
             item
             for item in self.faults
-            if item.effect == "unknown" or item.code in codes_with(Trait.FIX_BY_HAND)
+            if item.effect == "unknown"
+            or (item.code in codes_with(Trait.FIX_BY_HAND) and not has_bad_blocks(item))
         ]
         # Files of an undefined topic block the count only if they are the first reason for a
         # refusal. After another reason, they are just a consequence of a lost manifest.

@@ -24,6 +24,7 @@ from typing import Any
 from msgspec import structs
 
 from cursus.console.suggestions import suggest_name
+from cursus.evidence.fs.bad_blocks import COPY_WITH_DDRESCUE, FAILING_DISK
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import freeze_backups
 from cursus.formats.recovery import salvage_report
@@ -31,6 +32,7 @@ from cursus.formats.recovery.salvage_report import (
     Report,
     Salvaged,
 )
+from cursus.replay.losses import has_bad_blocks
 from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import with_renames_reverted
@@ -137,6 +139,8 @@ def salvage_and_keep_open(
         notes += report.notes
         if absent:
             notes.append(_explain_absent_topics(directory, name, absent))
+        if any(map(has_bad_blocks, plan.findings)):
+            notes.append(f"a log has bad blocks. {FAILING_DISK}. {COPY_WITH_DDRESCUE}")
         if source.is_uncompressed_tar:
             notes.append(sources.PLAIN_TAR)
         report = structs.replace(

@@ -19,6 +19,7 @@ from typing import Final
 
 import numpy as np
 
+from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.formats.segment.columns import PADDING_BYTES
 from cursus.formats.segment.text_column import Bytes
 from cursus.replay.interfaces import ByteSource
@@ -44,19 +45,21 @@ class ShortReadError(OSError):
 
 def read_exactly(source: ByteSource, length: int, position: int) -> bytes:
     """Read ``length`` bytes at ``position``. Raises :class:`ShortReadError`."""
-    return _read_at_least(source, length, length, position)
+    return _read_at_least(source, length, length, position) if length else b""
 
 
 class Window:
     """A file that is read through a buffer. ``size`` does not change."""
 
-    __slots__ = ("_buffer", "_source", "_start", "size")
+    __slots__ = ("_buffer", "_source", "_start", "bad_blocks", "size")
 
     def __init__(self, source: ByteSource, size: int) -> None:
         self._source = source
         self.size = size
         self._buffer = b""
         self._start = 0
+        #: The starts of the unreadable blocks that :meth:`find` has stepped over.
+        self.bad_blocks: set[int] = set()
 
     def get(self, position: int, length: int) -> bytes:
         """Return ``length`` bytes from ``position`` onwards. The file must contain all of them."""
@@ -88,7 +91,12 @@ class Window:
                 position = self._source.data_from(position)
                 if position + len(prefix) > self.size:
                     break
-                self.fill(position, len(prefix))
+                try:
+                    self.fill(position, len(prefix))
+                except BadBlockError as error:
+                    self.bad_blocks.add(error.start)
+                    position = error.end
+                    continue
                 offset = 0
             index = self._buffer.find(prefix, offset)
             if index >= 0:

@@ -23,6 +23,7 @@ from typing import Final
 
 from cursus.catalogue import FINDINGS
 from cursus.console.terminal import format_quantity, format_range
+from cursus.evidence.fs.bad_blocks import COPY_WITH_DDRESCUE, FAILING_DISK
 from cursus.findings import FormatError, Lost
 from cursus.formats import crlf
 from cursus.formats.segment.later_records import decode
@@ -166,9 +167,24 @@ def explain_damage(region: DamagedRegion, cause: str) -> Damage:
             cause += f". The end of {record} is among them"
     elif (foreign := _identify_foreign_data(region.data)) is not None:
         cause = f"another program wrote {foreign} into the file"
-    sentences = (_describe_damaged_records(region), cause, _describe_readable_records(region))
+    message = _join(_describe_damaged_records(region), cause, _describe_readable_records(region))
+    return Damage(message, detail, action)
+
+
+def explain_bad_blocks(starts: Sequence[int], size: int, region: DamagedRegion | None) -> Damage:
+    """Describe the ``size`` bytes that the disk cannot read, in the blocks with these starts."""
+    sentences = [f"the disk cannot read {format_quantity(size, 'byte')}, from byte {starts[0]} on"]
+    detail: dict[str, object] = {"bad_blocks": list(starts)}
+    if region:
+        sentences += (_describe_damaged_records(region), _describe_readable_records(region))
+        detail |= _offset_details(region)
+    action = f"{FAILING_DISK}. {COPY_WITH_DDRESCUE}. {DAMAGE_ADVICE}"
+    return Damage(_join(*sentences), detail, action)
+
+
+def _join(*sentences: str) -> str:
     message = ". ".join(text[0].upper() + text[1:] for text in sentences if text)
-    return Damage(message[0].lower() + message[1:], detail, action)
+    return message[0].lower() + message[1:]
 
 
 def explain_decode_error(error: FormatError) -> str:

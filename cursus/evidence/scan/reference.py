@@ -14,6 +14,9 @@ point past the end of the file. So the scan searches the remaining bytes for fra
     the fields of the record end within the file  damage: record_length_corrupt
     neither                                       a torn tail
 
+A block that the disk cannot read is damage too, and the search goes on after it. A frame that
+touches such a block is never valid.
+
 A file can also have records of other releases of upstream Cursus. This broker rejects them, but
 they are not damage. The first four bytes of a record, its *magic*, tell them apart::
 
@@ -39,10 +42,12 @@ from typing import Final, Literal
 import numpy as np
 
 from cursus.console.terminal import format_quantity
+from cursus.evidence.fs.bad_blocks import BLOCK_BYTES, BadBlockError
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.damage_cause import (
     MAX_EXAMINED_BYTES,
     DamagedRegion,
+    explain_bad_blocks,
     explain_damage,
     explain_decode_error,
 )
@@ -153,9 +158,8 @@ class Scan:
         """Scan the segment and return the result. Read errors become findings."""
         end: ScanEnd
         try:
-            self.walk()
             try:
-                end = "clean" if self.position == self.ref.size else self._classify_end()
+                end = self._walk_and_classify()
             finally:
                 self.after_damage.deliver()  # the records before an unreadable byte
             if self.after_damage.has_skipped_matches:
@@ -191,6 +195,39 @@ class Scan:
             layouts=tuple(sorted(self.older_records.layouts)),
             ranges=self.older_records.ranges,
             older_records=self.older_records.count,
+        )
+
+    def _walk_and_classify(self) -> ScanEnd:
+        try:
+            self.walk()
+            end = "clean" if self.position == self.ref.size else self._classify_end()
+        except BadBlockError as error:
+            self.window.bad_blocks.add(error.start)
+            if not self.after_damage.runs:
+                self._search_after_damage(self.position + 1)
+            self._report_bad_blocks(self._read_damaged_region(actual_length=None))
+            self._report_later_formats_after_damage()
+            return "damaged"
+        if not self.window.bad_blocks:
+            return end
+        self._report_bad_blocks(region=None)
+        return "damaged"
+
+    def _report_bad_blocks(self, region: DamagedRegion | None) -> None:
+        """Report the unreadable blocks. There is no ``region`` if other damage comes first."""
+        starts = sorted(self.window.bad_blocks)
+        size = sum(min(BLOCK_BYTES, self.ref.size - start) for start in starts)
+        damage = explain_bad_blocks(starts, size, region)
+        position = self.position if region else starts[0]
+        self.findings.add(
+            "file_unreadable",
+            position,
+            damage.message,
+            length=self.ref.size - position,
+            lost=region.lost if region else None,
+            effect="refuses",
+            detail=damage.detail,
+            action=damage.action,
         )
 
     # -- valid frames --------------------------------------------------------
@@ -626,7 +663,10 @@ class Scan:
         runs = self.after_damage.runs
         end = runs[0].position if runs else self.ref.size
         length = min(end - self.position, MAX_EXAMINED_BYTES)
-        data = self.window.probe(self.position, length)
+        try:
+            data = self.window.probe(self.position, length)
+        except BadBlockError as error:  # its zeros would pass for a lost sector
+            data = self.window.probe(self.position, max(error.start - self.position, 0))
         in_sector = self.position % SECTOR if self.record_count else 0
         before = self.window.probe(self.position - in_sector, in_sector)
         ordered = self._is_next_offset_known and self.after_damage.offsets_in_order

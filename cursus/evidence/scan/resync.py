@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.read_buffer import Window
 from cursus.evidence.scan.older_records import OlderRecords
 from cursus.findings import FormatError
@@ -139,7 +140,10 @@ class FramesAfterDamage:
         # The distance from the start of a frame to a match.
         header_bytes = 4 + len(self._record_prefix) - len(self._search_bytes)
         while position + 4 + MIN_RECORD_BYTES <= size:
-            frame = self._read_frame_with_magic(position)
+            try:
+                frame = self._read_frame_with_magic(position)
+            except BadBlockError:
+                frame = None
             if frame is None:
                 self._end_run()
                 match = self._window.find(self._search_bytes, position + header_bytes + 1)
@@ -169,11 +173,14 @@ class FramesAfterDamage:
         unread_from = position
         implied_offset = min(damaged_offset + 1, MAX_OFFSET - 1)
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
-            layout, frame = self._read_frame_of_any_layout(position, older, implied_offset)
-            if frame is None and self._run is None and position - len(MAGIC) >= unread_from:
-                # The step back from the match assumed that there is no magic. If there is one,
-                # the frame begins four bytes earlier.
-                frame = self._read_frame_with_magic(position - len(MAGIC))
+            try:
+                layout, frame = self._read_frame_of_any_layout(position, older, implied_offset)
+                if frame is None and self._run is None and position - len(MAGIC) >= unread_from:
+                    # The step back from the match assumed that there is no magic. If there is one,
+                    # the frame begins four bytes earlier.
+                    frame = self._read_frame_with_magic(position - len(MAGIC))
+            except BadBlockError:
+                layout, frame = None, None
             if frame is None:
                 if self._run is not None:
                     implied_offset += 1  # count the damaged part after the run as one record
@@ -231,13 +238,13 @@ class FramesAfterDamage:
         """
         size = self._window.size
         while position + 4 <= size:
-            (length,) = _U32.unpack_from(self._window.get(position, 4), 0)
-            if not 0 < length <= MAX_RECORD_BYTES or position + 4 + length > size:
-                break
             try:
+                (length,) = _U32.unpack_from(self._window.get(position, 4), 0)
+                if not 0 < length <= MAX_RECORD_BYTES or position + 4 + length > size:
+                    break
                 data = self._window.get(position + 4, length)
                 decoded = decode_any(data, topic, partition)
-            except FormatError:
+            except (FormatError, BadBlockError):
                 break
             # ``extended_record`` is the record of a later release, if its layout is known.
             if (record := decoded.extended_record or decoded.record) is not None:

@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.fs.bad_blocks import read_with_zeros
 from cursus.formats.record import Record, encode_frame, encoded_size
 from inspect_db.salvage.commits.comparison import differs_only_by_zeros
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange
@@ -78,7 +79,7 @@ class Room:
             return True  # the file can have any records
         expected = b"".join(map(encode_frame, records))
         with segment.open() as source:
-            remains = source.pread(min(hole.length, len(expected)), hole.position)
+            remains = read_with_zeros(source, min(hole.length, len(expected)), hole.position)
         is_zeroed_or_cut = _ZEROED in remains or hole.length < _measure(records[:1])
         return is_zeroed_or_cut and not differs_only_by_zeros(remains, expected[: len(remains)])
 

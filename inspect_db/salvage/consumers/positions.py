@@ -37,6 +37,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.terminal import format_range
 from cursus.evidence.checksums import may_fail_checksum
+from cursus.evidence.fs.bad_blocks import read_with_zeros
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import keys as consumer_keys
 from cursus.formats.consumer_offsets import records as consumer_metadata
@@ -289,7 +290,7 @@ class _OffsetsPartition:
             return False
         # A crash leaves the beginning of a commit that the broker has not acknowledged.
         with log.evidence.open(active_segment.ref.path) as source:
-            header = source.pread(HEADER_BYTES, tail.position)
+            header = read_with_zeros(source, min(HEADER_BYTES, tail.length), tail.position)
         frame_bytes = LENGTH_BYTES + int.from_bytes(header[:LENGTH_BYTES], "big")
         is_torn_write = frame_bytes > tail.length and MAGIC.startswith(header[LENGTH_BYTES:])
         return not is_torn_write

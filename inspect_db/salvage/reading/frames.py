@@ -36,6 +36,7 @@ from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 
+from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.vectorized import revisit
 from cursus.findings import FormatError
@@ -349,10 +350,11 @@ class Segment:
         """
         is_later_format = any(map(release.is_unknown_record, self.scan.findings))
         for _, start, stop in _find_holes(self.extents, window.size):
-            if is_later_format:
-                self._count_undecoded(window, start, stop)
-            self._repair_lengths(window, start, stop)
-            self._repair_older(window, start, stop)
+            with suppress(BadBlockError):  # no record that touches a bad block is taken
+                if is_later_format:
+                    self._count_undecoded(window, start, stop)
+                self._repair_lengths(window, start, stop)
+                self._repair_older(window, start, stop)
         self._merge_pending()
         self._doubt_trailing_bytes(window)
         self._doubt_before_zeros(window)
@@ -362,7 +364,7 @@ class Segment:
         """Doubt the records that end before the length field of a damaged frame says it ends."""
         prefix = record_prefix(self._topic, self.ref.partition)
         for _, start, stop in _find_holes(self.extents, window.size):
-            head = window.probe(start, min(LENGTH_BYTES + len(prefix), stop - start))
+            head = _probe_hole(window, start, min(LENGTH_BYTES + len(prefix), stop - start))
             has_magic = head[LENGTH_BYTES:HEADER_BYTES] in _KNOWN_MAGICS
             # Trust the length field only if this topic and partition follow it.
             if head.startswith(prefix[_MAGIC_BYTES:], HEADER_BYTES if has_magic else LENGTH_BYTES):
@@ -389,7 +391,8 @@ class Segment:
         hole_starts = (start for _, start, _ in _find_holes(extents, window.size))
         for start in (*hole_starts, *extents["position"][extents["repaired"]].tolist()):
             index = int(np.searchsorted(extents["position"], start)) - 1
-            length_is_zero = not any(window.probe(start, min(LENGTH_BYTES, window.size - start)))
+            length_field = _probe_hole(window, start, min(LENGTH_BYTES, window.size - start))
+            length_is_zero = bool(length_field) and not any(length_field)
             if index < 0 or extents["doubtful"][index] or not length_is_zero:
                 continue
             data = window.probe(
@@ -570,6 +573,14 @@ def _may_have_trailing_bytes(scan: SegmentScan) -> bool:
 
 def _changed_file_error(ref: SegmentRef) -> Failure:
     return Failure(f"{ref.path} changed while it was being read; stop the broker, or use a backup")
+
+
+def _probe_hole(window: Window, position: int, length: int) -> bytes:
+    """Return bytes of a hole, or none if the disk cannot read them."""
+    try:
+        return window.probe(position, length)
+    except BadBlockError:
+        return b""
 
 
 def _find_holes(extents: Extents, size: int) -> Iterator[tuple[int, int, int]]:

@@ -60,6 +60,12 @@ def name_current_backup(path: str) -> str:
     return path
 
 
+def find_copy_in_series(folder: Path) -> Path | None:
+    """Return the backup of the live copy in the directory of a series, if there is one."""
+    backup = folder / NAME_IN_SERIES / CURRENT / BACKUP
+    return backup if os.path.isdir(backup) else None
+
+
 @contextmanager
 def pin_backup(path: str) -> Iterator[str]:
     """Yield the path at which to read a directory, which no update changes until the block ends.

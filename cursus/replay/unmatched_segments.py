@@ -11,15 +11,16 @@ Source: docs/spec/segments.md, section 24.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 
+from cursus.findings import Finding
 from cursus.formats.segment.record_checksums import INTACT
 from cursus.replay.changed_records import RECORD_CHANGED, check_batch, open_checksums
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef
+from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.plan import Plan
 
 #: A flipped bit can hit the only record of a segment, and so can a second one.
@@ -51,16 +52,19 @@ class UnmatchedSegment(NamedTuple):
 
 def find_unmatched_segments(evidence: Evidence, plan: Plan) -> list[UnmatchedSegment]:
     """Return all such segments, or none if the changed records look like ordinary damage."""
+    scans = (scan for partition in plan.partitions.values() for scan in partition.log.segments)
+    return select_unmatched_segments(evidence, scans, plan.findings)
+
+
+def select_unmatched_segments(
+    evidence: Evidence, all_scans: Iterable[SegmentScan], findings: Iterable[Finding]
+) -> list[UnmatchedSegment]:
+    """Like :func:`find_unmatched_segments`, for some scans and their findings."""
     changed: Counter[str] = Counter()
-    for item in plan.findings:
+    for item in findings:
         if item.code == RECORD_CHANGED:
             changed[item.path] += int(str(item.detail.get("repeated", 1)))
-    scans = [
-        scan
-        for partition in plan.partitions.values()
-        for scan in partition.log.segments
-        if scan.checked_records <= changed[scan.segment.path]
-    ]
+    scans = [scan for scan in all_scans if scan.checked_records <= changed[scan.segment.path]]
     if not any(changed[scan.segment.path] for scan in scans):
         return []
     counted = (

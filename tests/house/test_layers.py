@@ -176,7 +176,7 @@ def test_imports_go_down_only() -> None:
 SUBPACKAGES = {
     "cursus.formats": "json segment consumer_offsets metadata recovery",
     "cursus.replay": "rows survey checks changes",
-    "cursus.evidence": "fs scan",
+    "cursus.evidence": "fs scan repair",
     "cursus.storage": "disk log metadata",
     "cursus.broker": "partition coordinator",
     "cursus.server": "context commands network monitoring",

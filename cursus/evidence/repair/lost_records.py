@@ -1,0 +1,239 @@
+"""Find the logs that have lost records, according to their own checksum files.
+
+A log is a *suspect* if the startup check has found damage in it, if it is shorter than its checksum
+file says, or if it is gone. Only a suspect is read again, to list its lost offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.crc32c import crc32c
+from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
+from cursus.formats.segment.text_column import Mask, UInt64s
+from cursus.layout import MAX_OFFSET, FileKind
+from cursus.replay.changed_records import RECORD_CHANGED, open_checksums
+from cursus.replay.interfaces import Entry, Evidence, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.losses import has_bad_blocks
+from cursus.replay.plan import Plan
+from cursus.replay.scan import scan_segment
+from cursus.replay.survey.partition_files import segment_ref
+from cursus.replay.survey.survey import survey
+
+_CHUNK_BYTES: Final = 1 << 18
+
+
+class ScannedLogs(NamedTuple):
+    """The scans of all logs that may be damaged, and the findings about their changed records."""
+
+    scans: Sequence[SegmentScan]
+    changed: Sequence[Finding]
+
+    @property
+    def has_bad_blocks(self) -> bool:
+        """Has the disk failed to read a part of a log?"""
+        return any(has_bad_blocks(item) for scan in self.scans for item in scan.findings)
+
+    @classmethod
+    def of(cls, plan: Plan) -> ScannedLogs:
+        """Take them from a startup check."""
+        scans = [scan for it in plan.partitions.values() for scan in it.log.segments]
+        return cls(scans, [it for it in plan.findings if it.code == RECORD_CHANGED])
+
+    @classmethod
+    def read(cls, evidence: Evidence) -> ScannedLogs:
+        """Find them without a startup check, which takes several times as long for intact logs."""
+        segments = (it for it in survey(evidence).segments if not it.ref.deleted)
+        reports = [scan_segment(evidence, it) for it in segments if _needs_scan(evidence, it.ref)]
+        return cls([it.scan for it in reports], [item for it in reports for item in it.changed])
+
+
+def _needs_scan(evidence: Evidence, ref: SegmentRef) -> bool:
+    """Has the log checksums that do not prove it whole? The last one covers all earlier bytes."""
+    with open_checksums(evidence, ref) as file:
+        if file is None or file.is_packed or not ref.size:
+            return file is not None
+        crc, position, buffer = 0, 0, memoryview(bytearray(min(ref.size, _CHUNK_BYTES)))
+        with suppress(OSError), evidence.open(ref.path) as log:
+            while count := log.pread_into(buffer, position):
+                crc, position = crc32c(buffer[:count], crc), position + count
+        return position != ref.size or crc != file.read_crc_before(file.end_offset)
+
+
+class Suspect(NamedTuple):
+    """A log that may have lost records. ``scan`` is ``None`` if the log is gone.
+
+    Unless it ``is_damaged``, it has at most lost its end.
+    """
+
+    ref: SegmentRef
+    checksums: Entry
+    scan: SegmentScan | None
+    is_compacted: bool
+    is_damaged: bool
+
+
+def list_suspects(evidence: Evidence, scanned: ScannedLogs) -> Iterator[Suspect]:
+    """Yield the suspects whose checksum files say what they were. No log is read."""
+    scans = {it.segment.path: it for it in scanned.scans}
+    changed = {it.path for it in scanned.changed}
+    marked_sizes = list_marked_sizes(evidence)
+    for checksums in evidence.entries:
+        if checksums.kind is not FileKind.SEGMENT_CHECKSUMS or checksums.type != "file":
+            continue
+        missing = describe_missing_log(checksums)
+        if scan := scans.get(missing.path):
+            ref = scan.segment
+            is_damaged = ref.path in changed or _has_damage_before_end(scan)
+        elif _is_deleted_by_accident(evidence, missing):
+            ref, is_damaged = segment_ref(evidence, missing, active=False, gaps=True), False
+        else:
+            continue
+        with open_checksums(evidence, ref) as file:
+            # After another release or a crash in a compaction, it also has the removed records.
+            if file is None or marked_sizes.get(ref.path, {None}) != {file.packed_log_bytes}:
+                continue
+            if file.packed_log_bytes is not None:
+                is_short = ref.size < file.packed_log_bytes
+            else:
+                is_short = (scan.expected_next if scan else ref.base) < file.end_offset
+        if is_damaged or is_short or (scan and scan.findings):
+            yield Suspect(ref, checksums, scan, file.is_packed, is_damaged)
+
+
+def list_marked_sizes(evidence: Evidence) -> dict[str, set[int | None]]:
+    """Return the sizes that the compaction markers of each log state, by the path of the log."""
+    sizes: dict[str, set[int | None]] = {}
+    for marker in (it for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER):
+        sizes.setdefault(layout.log_of_marker(marker.path) or "", set()).add(marker.number)
+    return sizes
+
+
+def describe_missing_log(checksums: Entry) -> Entry:
+    """Return the entry of an empty log beside a checksum file, with its time and mode."""
+    name = layout.segment_log(checksums.partition or 0, checksums.base or 0)
+    path = layout.topic_file(checksums.topic or "", name)
+    return replace(checksums, path=path, kind=FileKind.SEGMENT_LOG, size=0)
+
+
+def _is_deleted_by_accident(evidence: Evidence, log: Entry) -> bool:
+    """Retention and compaction remove the index first, and their records must not come back."""
+    index = layout.segment_index(log.partition or 0, log.base or 0)
+    has_index = evidence.get(layout.topic_file(log.topic or "", index)) is not None
+    return has_index and not any(map(evidence.get, (log.path, layout.deleted_file_name(log.path))))
+
+
+def _has_damage_before_end(scan: SegmentScan) -> bool:
+    return bool(scan.unreachable) or any(it.position != scan.end_position for it in scan.findings)
+
+
+def has_checked_damage(evidence: Evidence, suspect: Suspect) -> bool:
+    """Has the first unreadable part of a log, if it has one, a record with a checksum?"""
+    if (scan := suspect.scan) is None or scan.end == "clean":
+        return True
+    stop = scan.unreachable[0].first_offset if scan.unreachable else MAX_OFFSET
+    with open_checksums(evidence, suspect.ref) as file:
+        offsets = (
+            file.iter_offsets(scan.expected_next, max(stop, scan.expected_next + 1)) if file else ()
+        )
+        return any(map(len, offsets))
+
+
+def has_resized_records(evidence: Evidence, suspect: Suspect) -> bool:
+    """Has a well-formed log records of other lengths than their slots state?
+
+    No disk does that. A broker serves them as unchecked, and they may be the right ones.
+    """
+    if (scan := suspect.scan) is None or suspect.is_compacted or _has_damage_before_end(scan):
+        return False
+    with open_checksums(evidence, suspect.ref) as file:
+        if file is None:
+            return False
+        slots = sum(map(len, file.iter_offsets(suspect.ref.base, scan.expected_next)))
+    return slots > scan.checked_records
+
+
+class _IntactRun(NamedTuple):
+    """Adjacent intact records, from the offset ``first`` and the byte ``position`` on."""
+
+    first: int
+    stop: int
+    position: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class LostRecords:
+    """The ascending ``offsets`` that a log has lost. They were between ``start`` and ``end``.
+
+    ``end`` is ``None`` if they may reach to the end of the log.
+    """
+
+    suspect: Suspect
+    offsets: UInt64s
+    start: int
+    end: int | None
+
+
+def find_lost_records(evidence: Evidence, suspect: Suspect) -> LostRecords | None:
+    """Return the records that have a slot and are not intact in the log, if there are any."""
+    ref, scan = suspect.ref, suspect.scan
+    with open_checksums(evidence, ref) as file:
+        if file is None:
+            return None
+        runs = [_IntactRun(ref.base, ref.base, 0, 0)]
+        if scan and not (suspect.is_damaged or suspect.is_compacted):
+            runs.append(_IntactRun(ref.base, scan.expected_next, 0, scan.end_position))
+        elif scan:
+            evidence.scan(ref, lambda batch: runs.extend(_list_intact_runs(file, batch)))
+        pages: list[UInt64s] = []
+        start, end, (previous, *others) = 0, None, sorted(runs)
+        for run in (*others, None):
+            if lost := list(file.iter_offsets(previous.stop, run.first if run else MAX_OFFSET)):
+                start, end = start if pages else previous.end, run.position if run else None
+                pages += lost
+            if run and run.stop > previous.stop:  # a stale sector can repeat earlier records
+                previous = run
+    return LostRecords(suspect, np.concatenate(pages), start, end) if pages else None
+
+
+def _list_intact_runs(file: ChecksumFile, batch: RecordBatch) -> Iterable[_IntactRun]:
+    if not len(batch) or batch.has_older_format:
+        return ()
+    data, starts, lengths, positions, offsets = batch.frames()
+    ends = positions + lengths
+    if file.confirms(data[starts[0] : starts[-1] + lengths[-1]], int(offsets[0]), len(batch)):
+        rows: Iterable[tuple[int, int]] = [(0, len(batch) - 1)]
+    else:
+        slots = file.look_up(offsets)
+        is_intact = slots.check(data, starts, lengths) == INTACT
+        continues = positions[1:] == ends[:-1]
+        if file.is_packed:  # a stale sector can have the record where it was before a compaction
+            is_intact &= slots.positions == positions
+        else:
+            continues &= offsets[1:] == offsets[:-1] + np.uint64(1)
+        rows = split_into_runs(is_intact, continues)
+    return [
+        _IntactRun(
+            int(offsets[first]), int(offsets[last]) + 1, int(positions[first]), int(ends[last])
+        )
+        for first, last in rows
+    ]
+
+
+def split_into_runs(is_selected: Mask, continues: Mask) -> Iterator[tuple[int, int]]:
+    """Yield the first and last row of each run of selected rows that continue one another.
+
+    ``continues`` has an element for each row but the first.
+    """
+    is_joined = is_selected[1:] & is_selected[:-1] & continues
+    firsts = np.flatnonzero(is_selected & ~np.append(False, is_joined))
+    lasts = np.flatnonzero(is_selected & ~np.append(is_joined, False))
+    return zip(firsts.tolist(), lasts.tolist(), strict=True)

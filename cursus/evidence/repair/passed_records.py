@@ -1,0 +1,66 @@
+"""Name the groups that are past repaired records, and may not have read them.
+
+A consumer skips a gap, and an operator may move a group past a record that it cannot read. Only the
+copy that supplies a record shows how far a group had read while that record was intact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from cursus import layout
+from cursus.console.name_lists import join_first
+from cursus.console.terminal import format_range
+from cursus.evidence.repair.plan import Repair
+from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
+from cursus.formats.recovery.salvage_report import PassedRange
+from cursus.layout import FileKind
+from cursus.replay.checks.consumer_state import GroupState
+from cursus.replay.checks.later_groups import LaterReplay
+from cursus.replay.interfaces import Evidence
+from cursus.replay.survey.partition_files import segment_ref
+
+
+def find_passed_records(repair: Repair) -> list[PassedRange]:
+    """Return the repaired offsets that each group may have passed after the damage."""
+    groups_by_copy: dict[Evidence, Mapping[str, GroupState]] = {}
+    passed = []
+    for name, group in sorted(repair.plan.consumers.groups.items()):
+        for item in (it for log in repair.originals.logs for it in log.ranges):
+            topic, partition = item.key
+            last = min(group.offsets.get(topic, {}).get(partition, 0) - 1, item.last)
+            # An offset between two adjacent lost records was committed before their loss.
+            is_inside = last < item.last and item.records > item.last - item.first
+            if last < item.first or is_inside or item.copy is None:
+                continue
+            if item.copy not in groups_by_copy:
+                groups_by_copy[item.copy] = _read_groups(item.copy)
+            first, earlier = item.first, groups_by_copy[item.copy].get(name)
+            if earlier is not None and earlier.epoch == group.epoch:
+                first = max(first, earlier.offsets.get(topic, {}).get(partition, 0))
+            if first <= last:
+                passed.append(PassedRange(name, topic, partition, first, last))
+    return passed
+
+
+def _read_groups(copy: Evidence) -> Mapping[str, GroupState]:
+    """Replay only the groups, because a startup check would read the whole copy twice."""
+    logs = [it for it in copy.children(layout.INTERNAL_TOPIC) if it.kind is FileKind.SEGMENT_LOG]
+    replay = LaterReplay(max([INTERNAL_PARTITIONS, *((it.partition or 0) + 1 for it in logs)]))
+    for log in sorted(logs, key=lambda it: (it.partition or 0, it.base or 0)):
+        ref = segment_ref(copy, log, active=False, gaps=True)
+        copy.scan(ref, lambda batch: replay.visit(batch.to_rows(aggregates=False)))
+    return replay.finish().groups
+
+
+def warn_of_passed_records(passed: Sequence[PassedRange]) -> Iterator[str]:
+    """Yield the sentences of the warning, if there is a reason for one. Names are not escaped."""
+    if not passed:
+        return
+    places = [
+        f'"{it.group}" ({format_range("offset", it.first, it.last)} of {it.topic}/{it.partition})'
+        for it in passed
+    ]
+    yield f"Groups are already past records that come back: {join_first(places)}."
+    yield "If a group has passed them after the damage, it has missed them, and will not get them."
+    yield 'See "Deliver records that a group has missed" in docs/rare-repairs.md.'

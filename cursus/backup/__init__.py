@@ -7,6 +7,8 @@ and ``live`` keeps a backup up to date.
 
 Start with ``replace`` for ``cursus replace``. It saves the old files with ``archive``, and stops
 brokers from starting meanwhile with ``guard``. ``replace_plan`` formats what the command prints.
+
+The package ``repair`` and ``keep_records`` replace single files instead, with ``editing``.
 """
 
 from cursus.system import require_unix

@@ -6,12 +6,12 @@ Source: docs/spec/segments.md, section 24.
 from __future__ import annotations
 
 import os
-import stat
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from cursus import layout
+from cursus.backup.editing import EditError, lock_and_open, replace_file
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
@@ -26,14 +26,11 @@ from cursus.replay.interfaces import SegmentRef
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
 from cursus.replay.unmatched_segments import UnmatchedSegment, find_unmatched_segments
-from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
-from cursus.storage.disk.locks import lock_log_directory
+from cursus.storage.disk.durable import FileSystem
 
 _CHUNK_BYTES = 1 << 20
-
-
-class KeepError(Exception):
-    """The records were not kept. The message is for the user."""
+#: The records were not kept. Released programs catch it under this name.
+KeepError = EditError
 
 
 def keep_records(
@@ -89,12 +86,8 @@ def _lock(log_dir: str, key: PartitionKey | None = None) -> Iterator[LogDirector
         )
     with LogDirectory.at(log_dir) as evidence:  # a wrong directory must not get a lock file
         owner = os.stat(os.path.join(log_dir, _list_segments(evidence, key)[0].path))
-        had_lock = evidence.get(layout.LOG_DIR_LOCK) is not None
-    with lock_log_directory(log_dir) as lock:
-        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
-            os.lchown(lock.path, owner.st_uid, owner.st_gid)
-        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
-            yield evidence
+    with lock_and_open(log_dir, owner) as evidence:
+        yield evidence
 
 
 def _list_segments(evidence: LogDirectory, key: PartitionKey | None) -> list[SegmentRef]:
@@ -139,21 +132,10 @@ def _select(
 
 
 def _clear_guards(fs: FileSystem, path: str, base: int, offsets: Sequence[int]) -> None:
-    """Replace the file, because it may be read-only, or a copy may have a hard link to it."""
-    status, temporary = os.lstat(path), layout.compacting_file_name(path)  # a start removes it
-    discard(fs, temporary)
-    try:
-        with fs.open_read(path) as source, fs.create(temporary) as target:
-            set_permissions(fs, target, status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
-            if os.fstat(find_descriptor(target)).st_uid != status.st_uid:
-                raise KeepError(f"run this command as the owner of {path}, or as root")
-            for position in range(0, source.size, _CHUNK_BYTES):
-                target.append(source.pread(_CHUNK_BYTES, position))
-            file = ChecksumFile(source.pread, source.size, base)
-            for offset in offsets:
-                target.overwrite(file.locate_guard(offset), NO_GUARD)
-            target.fsync()
-        fs.rename(temporary, path)
-    except BaseException:
-        discard(fs, temporary)
-        raise
+    with fs.open_read(path) as source, replace_file(fs, path, os.lstat(path)) as target:
+        for position in range(0, source.size, _CHUNK_BYTES):
+            target.append(source.pread(_CHUNK_BYTES, position))
+        file = ChecksumFile(source.pread, source.size, base)
+        for offset in offsets:
+            target.overwrite(file.locate_guard(offset), NO_GUARD)
+        target.fsync()

@@ -15,8 +15,8 @@ import click
 #: The commands of each program. They are spelled out, because ``cursus`` must not import the
 #: inspector. Commands that two programs have are omitted.
 _COMMANDS_BY_PROGRAM: Final = {
-    "cursus": "aggregate backup consume group keep-record offset perf ping produce replace "
-    "restore topic txn",
+    "cursus": "aggregate backup consume group keep-record offset perf ping produce repair "
+    "replace restore topic txn",
     "inspect-db": "bootstrap-check bootstrap-plan build diff digest dump export findings fixture "
     "fleet inventory metadata queries query recover salvage shell verdict watch",
     "cursus-storage": "consumer-metadata manifest orphan",
@@ -36,7 +36,8 @@ _COMMAND_HINTS: Final = {
         for name in names.split()
     },
     "check": "To check a log directory, run `inspect-db verdict`.",
-    "repair": "To repair a log directory, run `inspect-db verdict` and then `inspect-db recover`.",
+    "repair": "To repair a log directory, run `inspect-db verdict`. Its steps use `cursus repair` "
+    "or `inspect-db recover`.",
     "restore": "To restore a backup, run `cursus replace`. "
     "To load salvaged records into a broker, run `cursus restore`.",
     "validate": "To check a backup, run `cursus-storage backup validate`.",

@@ -85,8 +85,9 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
     yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
     yield f"{check}: {verdict} --fill-from {quote(str(copy.backup))}"
     yield (
-        "When you have repaired the log directory, or accept it as it is, begin a new copy in an "
-        "empty directory. Keep this one until then."
+        "After `cursus repair`, the updates go on by themselves. If they are still refused then, "
+        "or if you recover the log directory or accept it as it is, begin a new copy in an empty "
+        "directory. Keep this one until then."
     )
 
 

@@ -24,6 +24,7 @@ COMMANDS = [
     "inspect-db bootstrap-plan log --expect {}/expected.json",
     "cursus backup --log-dir log -o {}/copy",
     "cursus replace --log-dir log --with backup --archive {}/old --execute",
+    "cursus repair --log-dir log --from backup --archive {}/old --execute",
 ]
 PROGRAM = """
 import contextlib, io, json, sys
@@ -56,7 +57,7 @@ def test_every_command_refuses_the_second_name_of_the_directory_or_of_a_topic():
     commands = [command.format(second) for command in COMMANDS for second in ("whole", "topic")]
     words = [*mounts, sys.executable, "-c", PROGRAM, *commands]
     said = json.loads(subprocess.run(words, stdout=subprocess.PIPE, check=True).stdout)
-    reasons = ("is inside", "nothing may be written", "overlap")
+    reasons = ("is inside", "nothing may be written", "overlap", "must be outside")
     assert {
         command: (status, text)
         for command, (status, text) in said.items()

@@ -59,8 +59,14 @@ def test_a_command_of_another_program_gets_a_pointer_to_it(
         assert f"`{other_name} {name}`" in result.stderr
 
 
-@pytest.mark.parametrize("program", [cursus, inspect_db], ids=["cursus", "inspect-db"])
-@pytest.mark.parametrize(("guess", "command"), [("check", "verdict"), ("repair", "recover")])
+@pytest.mark.parametrize(
+    ("program", "guess", "command"),
+    [
+        (cursus, "check", "verdict"),
+        (inspect_db, "check", "verdict"),
+        (inspect_db, "repair", "recover"),
+    ],
+)
 def test_a_guessed_command_gets_a_pointer(program: click.Group, guess: str, command: str) -> None:
     assert f"`inspect-db {command}`" in CliRunner().invoke(program, [guess]).stderr
 
@@ -117,7 +123,7 @@ def test_the_commands_in_the_recovery_table_exist() -> None:
         "inspect-db": list_command_paths(inspect_db),
         "cursus-storage": [list(words) for words in storage.COMMANDS],
     }
-    assert len(rows) == 7
+    assert len(rows) == 8
     assert all(words.split() in existing[program] for program, words in rows)
 
 

@@ -103,6 +103,7 @@ def test_the_sections_that_released_alerts_and_messages_cite_stay() -> None:
     cited = {
         "backup.md": {"checking-the-log-directory-every-night", "deleting-old-backups"},
         "running-a-broker.md": {"exempt-a-batch-job-or-an-abandoned-group"},
+        "rare-repairs.md": {"deliver-records-that-a-group-has-missed"},
         "runbook.md": {
             "copy-a-deleted-file-before-the-stop",
             "look-in-lostfound",

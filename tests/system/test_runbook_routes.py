@@ -45,8 +45,8 @@ def work(tmp_path, monkeypatch):
     subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
 
 
-def commands(heading):
-    section = PAGE.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+def commands(heading, page=PAGE):
+    section = page.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
     return re.findall(r"^    +(\S.*)", section.replace("\\\n", ""), re.MULTILINE)
 
 
@@ -372,3 +372,39 @@ def test_a_lower_retention_makes_room_and_costs_only_the_oldest_records():
         billed = bill(client)
     assert 50_000 <= 3000 * len(billed) <= 100_000
     assert billed == list(range(count - len(billed), count))
+
+
+@pytest.mark.slow
+def test_a_group_gets_the_records_that_it_missed_before_a_repair():
+    take_orders("log", 60)
+    shell("cursus backup --log-dir log -o backup")
+    os.truncate(sorted(Path("log/orders").glob("*.log"))[1], 0)
+    with serving("log") as client:
+        billed = bill(client)
+    repair = "cursus repair --log-dir log --from backup --archive damaged --execute"
+    said = " ".join(subprocess.check_output(repair.split(), text=True).split())
+    first, last = re.search(r'"billing" \(offsets (\d+) to (\d+) of orders/0\)', said).groups()
+    with serving("log") as client:
+        variables = {"partition": "0", "first": first, "last": last}
+        shell(*commands("Deliver records that a group has missed"), **variables)
+        assert len(billed) < 55
+        assert sorted(billed + bill(client)) == list(range(5, 60))
+
+
+@pytest.mark.slow
+def test_a_zeroed_sector_is_repaired_as_the_runbook_shows(capfd):
+    runbook = PAGE.with_name("runbook.md")
+    preview, repair = commands("Repair damaged records", runbook)
+    take_orders("log")
+    shell("cursus backup --log-dir log -o backup")
+    with serving("log"), sorted(Path("log/orders").glob("*.log"))[1].open("r+b", 0) as segment:
+        segment.write(bytes(512))
+        capfd.readouterr()
+        shell(preview, backup="backup")
+    printed = " ".join(capfd.readouterr().out.split())
+    shown = re.search(r"CAN BE REPAIRED.*\n.*", runbook.read_text())[0]
+    pattern = re.sub(r"/var\S*|\d+", "@", " ".join(shown.split()))
+    assert re.match(re.escape(pattern).replace("@", r"\S+"), printed), printed
+    shell(repair, backup="backup")
+    with serving("log") as client:
+        goes_on(client)

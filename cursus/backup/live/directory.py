@@ -20,14 +20,17 @@ from cursus.backup.live.spare import is_side
 from cursus.backup.live.state import read_document, write_document
 from cursus.console.shell import quote
 from cursus.evidence.fs.directory_lock import lock_folder
+from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES
+from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES, find_side
+from cursus.evidence.repair.plan import Repair
 from cursus.host.access import Account, can_write_in
 from cursus.host.mounts import is_mount_point
 from cursus.storage.disk.durable import Durable
 
 _NEW_LINK: Final = layout.temporary_file_name(CURRENT)
 _REFUSAL: Final = "refusal.json"
+_CHUNK_BYTES: Final = 1 << 20
 #: An update waits this long for another one, or for a reader.
 LOCK_SECONDS = 20.0
 
@@ -127,6 +130,31 @@ class CopyDirectory:
             if error.reasons.keys() - known.keys():
                 write_document(self._disk, path, {**error.reasons, **known})
             raise
+
+
+def can_follow_repair(backup: str, repair: Repair) -> bool:
+    """If ``backup`` is that of a live copy, will its updates accept the repaired logs?
+
+    They do if each log begins with its copy, or was only compacted since and has not been refused.
+    """
+    if (side := find_side(os.path.realpath(backup))) is None:
+        return True
+    refusal = side.with_name(_REFUSAL)
+    with suppress(OSError, BackupError):  # an update reports these
+        refused = read_document(refusal, dict[str, str]) if refusal.exists() else {}
+        for log in repair.originals.logs:
+            path, copied = log.entry.path, Path(backup, log.entry.path)
+            if not copied.exists():
+                continue
+            with open_file(str(copied)) as copy, repair.view.open(path) as repaired:
+                is_compacted = repair.get_scan(log).segment.gaps_allowed
+                if is_compacted and copy.size != repaired.size and path not in refused:
+                    continue
+                starts = range(0, copy.size, _CHUNK_BYTES)
+                chunks = ((min(_CHUNK_BYTES, copy.size - it), it) for it in starts)
+                if any(copy.pread(*it) != repaired.pread(*it) for it in chunks):
+                    return False
+    return True
 
 
 @contextmanager

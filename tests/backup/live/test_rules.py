@@ -294,3 +294,44 @@ def test_the_copy_follows_the_repair_of_torn_tails_after_a_crash(shop):
     shop.copy.update()
     assert shop.restore() == shop.sent["orders"]
     assert (shop.backup / SNAPSHOTS).read_bytes() == (shop.logs / SNAPSHOTS).read_bytes()
+
+
+def repair_from(shop, *copies):
+    options = "".join(f" --from {it}" for it in copies)
+    output = shop.run(f"cursus repair --log-dir logs{options} --archive damaged --execute")
+    return " ".join(output.split())
+
+
+def cut(path):
+    os.truncate(path, 100)
+
+
+@pytest.mark.parametrize(("log", "lose"), [(1, os.unlink), (1, cut), (-1, cut)])
+def test_the_updates_go_on_after_a_repair(shop, log, lose):
+    lose(shop.list_logs("orders")[log])
+    shop.require_refusal("orders/")
+    shop.stop()
+    assert "cannot go on" not in repair_from(shop, "live")
+    shop.start()
+    shop.send("orders")
+    shop.copy.update()
+    shop.copy.update()
+    assert shop.restore() == shop.sent["orders"]
+
+
+def test_a_repair_says_that_a_copy_of_the_damaged_bytes_cannot_go_on(shop):
+    shop.send("orders")
+    shop.run("cursus backup --log-dir logs -o nightly")
+    change_bytes(shop.list_logs("orders")[-1], b"%d-xxx" % shop.sent["orders"][-1], b"!")
+    shop.copy.update()
+    shop.stop()
+    assert "so it cannot go on. Begin a new one" in repair_from(shop, "live", "nightly")
+    shop.start()
+    shop.require_refusal(SHORTER)
+
+
+@pytest.mark.parametrize("name", ["live", "live/current/backup"])
+def test_a_live_copy_is_never_repaired_itself(shop, name):
+    shop.run("cursus backup --log-dir logs -o nightly")
+    command = f"cursus repair --log-dir {name} --from nightly --archive damaged --execute"
+    assert "is a live copy, which must stay" in " ".join(shop.run(command, [1]).split())

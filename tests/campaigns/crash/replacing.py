@@ -1,4 +1,4 @@
-"""Record the file operations of ``cursus replace``, so ``test_replace.py`` can simulate crashes.
+"""Record the file operations of ``cursus replace`` or ``cursus repair``, to simulate crashes.
 
 The command runs on real files. Each of its operations is repeated on a file system in memory, whose
 trace gives the states that a power cut could leave.
@@ -9,11 +9,12 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 from campaigns.crash.harness import read_tree
 from campaigns.crash.memory import ROOT, Event, MemoryFileSystem, Tree
-from campaigns.crash.model import Disk
+from campaigns.crash.model import Disk, crash_states
 from cursus.storage.disk.durable import Operation
 
 
@@ -39,11 +40,18 @@ class Mirror:
             system.open(path).fsync()
         elif kind == "rename":
             self._rename(path, ROOT + operation.target.removeprefix(self._root))
+        elif kind == "link":
+            self._link(path, ROOT + operation.target.removeprefix(self._root))
         elif kind == "rmdir":
             with suppress(OSError):  # the real one fails too
                 system.remove_directory(path)
         elif kind not in {"chmod", "chown", "utime"}:
             getattr(system, {"mkdir": "make_directory"}.get(kind, kind))(path)
+
+    def _link(self, path: str, target: str) -> None:
+        (old, name), (new, new_name) = self.system._parent(path), self.system._parent(target)
+        file = new.entries[new_name] = old.entries[name]
+        self.system.trace.append(Event("link", new.number, new_name, child=file.number))
 
     def _rename(self, path: str, target: str) -> None:
         if os.path.dirname(path) == os.path.dirname(target):
@@ -56,9 +64,10 @@ class Mirror:
 
 
 class MovingDisk(Disk):
-    """Adds renames between directories. Each is kept or lost whole, as with a journal.
+    """Adds hard links, and renames between directories.
 
-    A sync of either directory makes it durable, but not the name of the other directory.
+    Such a rename is kept or lost whole, as with a journal. A sync of either directory makes it
+    durable, but not the name of the other directory.
     """
 
     def __init__(self, root) -> None:
@@ -66,6 +75,9 @@ class MovingDisk(Disk):
         self._moves: list[Event] = []
 
     def take(self, event: Event) -> None:
+        if event.kind == "link":
+            self.directories[event.inode].pending.append(replace(event, kind="create"))
+            return
         if event.kind == "move":
             self._moves.append(event)
             self.directories[event.mark.inode].pending.append(event.mark)
@@ -88,3 +100,26 @@ class MovingDisk(Disk):
             elif old.get(move.name) == link.child:
                 del old[move.name]
         return super()._tree(replace(choice, names=names))
+
+
+class Killed(BaseException):
+    pass
+
+
+def states_of(mirror, since=0):
+    disk, trace = mirror.disk(), mirror.system.trace
+    for event in trace[:since]:
+        disk.take(event)
+    return crash_states(trace[since:], seed=1, disk=disk, tears=1, mixtures=2)
+
+
+def failing(at, error, then=lambda _: None, kinds=None):
+    """An observer that fails from the operation ``at`` on."""
+    numbers = count()
+
+    def observe(operation):
+        if (kinds is None or operation.kind in kinds) and next(numbers) >= at:
+            raise error
+        then(operation)
+
+    return observe

@@ -4,15 +4,13 @@ import errno
 import os
 import random
 import shutil
-from itertools import count
 
 import pytest
 
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.harness import read_tree, write_tree
 from campaigns.crash.memory import Leaf
-from campaigns.crash.model import crash_states
-from campaigns.crash.replacing import Mirror
+from campaigns.crash.replacing import Killed, Mirror, failing, states_of
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.archive import move_by_copy
@@ -52,10 +50,6 @@ def start(tmp_path_factory):
         | {f"log/{p}": it for p, it in old.items()}
         | {f"source/{p}": it for p, it in new.items()}
     )
-
-
-class Killed(BaseException):
-    pass
 
 
 class Scene:
@@ -117,25 +111,6 @@ def scene(tmp_path, start, way, monkeypatch):
     found.reset_to(start)
     yield found
     found.reset_to({})
-
-
-def states_of(mirror, since=0):
-    disk, trace = mirror.disk(), mirror.system.trace
-    for event in trace[:since]:
-        disk.take(event)
-    return crash_states(trace[since:], seed=1, disk=disk, tears=1, mixtures=2)
-
-
-def failing(at, error, then=lambda _: None, kinds=None):
-    """An observer that fails from the operation ``at`` on."""
-    numbers = count()
-
-    def observe(operation):
-        if (kinds is None or operation.kind in kinds) and next(numbers) >= at:
-            raise error
-        then(operation)
-
-    return observe
 
 
 @WAYS

@@ -1,0 +1,65 @@
+"""Lock a stopped broker's directory and replace single files, for ``repair`` and ``keep_records``.
+
+No file is changed in place: it may be read-only, and a copy may have a hard link to it.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from cursus import layout
+from cursus.evidence.directory import LogDirectory
+from cursus.storage.disk.durable import (
+    FileSystem,
+    WritableFile,
+    discard,
+    find_descriptor,
+    set_permissions,
+)
+from cursus.storage.disk.locks import lock_log_directory
+
+
+class EditError(Exception):
+    """The command refuses or has failed. The message is for the user."""
+
+
+@contextmanager
+def lock_and_open(log_dir: str, owner: os.stat_result) -> Iterator[LogDirectory]:
+    """Keep brokers out of a directory, one of whose files has the status ``owner``.
+
+    Raises ``StorageLockedError``, ``LogDirectoryError`` and ``OSError``.
+    """
+    had_lock = os.path.lexists(os.path.join(log_dir, layout.LOG_DIR_LOCK))
+    with lock_log_directory(log_dir) as lock:
+        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
+            os.lchown(lock.path, owner.st_uid, owner.st_gid)
+        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
+            yield evidence
+
+
+def locate_temporary(path: str) -> str:
+    """Return where the new content of a file is written. A broker removes that when it starts."""
+    return layout.compacting_file_name(path)
+
+
+@contextmanager
+def replace_file(fs: FileSystem, path: str, model: os.stat_result) -> Iterator[WritableFile]:
+    """Yield a new file with the owner and mode of ``model``, which then takes the name ``path``.
+
+    The caller syncs the file inside the block, and its directory afterwards.
+    """
+    temporary = locate_temporary(path)
+    discard(fs, temporary)
+    try:
+        with fs.create(temporary) as file:
+            set_permissions(fs, file, model.st_uid, model.st_gid, stat.S_IMODE(model.st_mode))
+            if os.fstat(find_descriptor(file)).st_uid != model.st_uid:
+                raise EditError(f"run this command as the owner of {path}, or as root")
+            yield file
+        fs.rename(temporary, path)
+    except BaseException:
+        discard(fs, temporary)
+        raise

@@ -1,0 +1,146 @@
+"""One run of ``cursus repair``: check the paths, plan the repair, and make it if that is wanted."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+
+from cursus import layout
+from cursus.backup.editing import EditError, lock_and_open
+from cursus.backup.live.directory import can_follow_repair
+from cursus.backup.repair import install
+from cursus.backup.repair.sources import list_copies
+from cursus.console.progress import stage
+from cursus.evidence import confirm
+from cursus.evidence.checksums import is_unused_backup
+from cursus.evidence.detect import recognise
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import find_side, name_current_backup
+from cursus.evidence.repair.lost_records import ScannedLogs
+from cursus.evidence.repair.passed_records import find_passed_records
+from cursus.evidence.repair.plan import Repair, check_repair, find_originals
+from cursus.formats.recovery.salvage_report import PassedRange
+from cursus.formats.timestamps import from_unix_ns
+from cursus.host.room import DiskSpace
+from cursus.replay.startup_config import StartupConfig
+from cursus.storage.disk.durable import Durable
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """What the user asks for. ``settings`` are from the broker's ``config_file``."""
+
+    log_dir: str
+    sources: Sequence[str]
+    archive: str | None = None
+    execute: bool = False
+    config_file: str | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Result:
+    """What a run has done, or would do. The directories of ``repair`` are closed by then."""
+
+    repair: Repair
+    #: The paths of all copies, and why some of them could not be read.
+    copies: Sequence[str]
+    unreadable_copies: Sequence[str]
+    has_bad_blocks: bool
+    passed: Sequence[PassedRange] = ()
+    #: The live copies that will refuse to follow the repaired directory.
+    stuck_copies: Sequence[str] = ()
+    #: The free space is below the minimum with which a broker accepts writes.
+    lacks_reserve: bool = False
+
+
+def run_repair(request: Request, disk: Durable | None = None) -> Result:
+    """Plan the repair. Make it if the request says so, and if it cures all damage.
+
+    Raises ``EditError``, ``ReplaceError``, ``StorageLockedError``, ``LogDirectoryError`` and
+    ``OSError``.
+    """
+    log_dir = _check_log_dir(request.log_dir)
+    paths = list(dict.fromkeys(path for it in request.sources for path in list_copies(it)))
+    archive = None if request.archive is None else _check_archive(request.archive, log_dir, paths)
+    if any(is_inside(path, log_dir) for path in paths):
+        raise EditError("the originals must come from a copy outside the log directory")
+    config, now = StartupConfig.from_settings(request.settings), from_unix_ns(time.time_ns())
+    unreadable: list[str] = []
+    with ExitStack() as stack:
+        with stage("checking"):
+            if request.execute:
+                owner = os.stat(os.path.join(log_dir, layout.MANIFEST))
+                evidence = stack.enter_context(lock_and_open(log_dir, owner))
+                scanned = ScannedLogs.read(evidence)
+            else:  # a broker may be running
+                evidence, plan = stack.enter_context(confirm.open_and_check(log_dir, config, now))
+                scanned = ScannedLogs.of(plan)
+                del plan
+            originals = find_originals(evidence, scanned, _open_each(paths, stack, unreadable))
+            repair = check_repair(evidence, originals, config, now)
+        result = Result(repair, paths, unreadable, scanned.has_bad_blocks)
+        if repair.damage or originals.unmatched:
+            return result
+        install.require_space(evidence, originals.logs, archive)
+        result.passed = find_passed_records(repair)
+        result.stuck_copies = [it for it in paths if not can_follow_repair(it, repair)]
+        if request.execute:
+            assert archive is not None, "the command requires an archive"
+            install.install_logs(disk or Durable(), evidence, repair, archive)
+            space = DiskSpace.measure(log_dir)
+            result.lacks_reserve = not space.has_space_for(space.reserve(request.settings))
+    return result
+
+
+def _open_each(paths: Sequence[str], stack: ExitStack, errors: list[str]) -> Iterator[LogDirectory]:
+    """Open a copy only when it is needed, because a series can have hundreds."""
+    for path in paths:
+        try:
+            copy = stack.enter_context(LogDirectory.at(path))
+        except LogDirectoryError as error:
+            errors.append(str(error))
+        else:
+            yield copy
+
+
+def _check_log_dir(log_dir: str) -> str:
+    """Return the real path, unless the directory must not change or must not get a lock file."""
+    if not log_dir.strip():
+        raise EditError("the name of the log directory is empty")
+    path = os.path.realpath(log_dir)
+    os.listdir(path)  # raises the reason why it cannot be read
+    is_live_copy = name_current_backup(path) != path or find_side(path)
+    if is_live_copy or is_unused_backup(path):
+        raise EditError(
+            f"{log_dir} is {'a live copy' if is_live_copy else 'a backup'}, which must stay as it "
+            "is. Pass it as --from, and the broker's own directory as --log-dir. To repair this "
+            "one, first restore it with `cursus replace`"
+        )
+    if not os.path.lexists(os.path.join(path, layout.MANIFEST)):
+        raise EditError(
+            recognise(path).wrong_path_message
+            or f"{log_dir} has no {layout.MANIFEST}, which a repair cannot bring back. Follow the "
+            "steps of `inspect-db verdict`"
+        )
+    return path
+
+
+def _check_archive(archive: str, log_dir: str, copies: Sequence[str]) -> str:
+    path = os.path.realpath(archive)
+    if not archive.strip() or (os.path.lexists(path) and not os.path.isdir(path)):
+        raise EditError(f'the archive "{archive}" is not a directory')
+    if not os.path.isdir(parent := os.path.dirname(path)):
+        raise EditError(f"the archive cannot be created, because {parent} is not a directory")
+    # An update replaces a whole side of a live copy.
+    taken = (side.parent if (side := find_side(os.path.realpath(it))) else it for it in copies)
+    if any(is_inside(path, it) for it in (log_dir, *taken)) or any(
+        os.path.lexists(os.path.join(it, layout.MANIFEST)) for it in (path, parent)
+    ):
+        raise EditError(f"the archive {archive} must be outside each log directory and each copy")
+    return path

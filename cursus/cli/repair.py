@@ -1,0 +1,135 @@
+"""``cursus repair``: put the original records of damaged logs back from copies."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from typing import Any, Final, NoReturn
+
+import click
+
+from cursus.backup.editing import EditError
+from cursus.backup.repair import report
+from cursus.backup.repair.run import Request, run_repair
+from cursus.backup.staging import describe_os_error
+from cursus.backup.trees import ReplaceError
+from cursus.cli.output import print_message, print_sentences
+from cursus.console.progress_line import show_on_terminal
+from cursus.evidence.directory import LogDirectoryError
+from cursus.settings.load import load_to_predict
+from cursus.settings.table import ConfigError
+from cursus.storage.disk.locks import StorageLockedError
+
+_FAILED, _GAPS_REMAIN = 1, 3
+_AFTER_INTERRUPTION: Final = (
+    "Each log is either as it was or whole. Run the command again before you start the broker."
+)
+
+
+@click.command()
+@click.option("--log-dir", metavar="DIR", help="The broker's log directory.")
+@click.option(
+    "--from",
+    "sources",
+    multiple=True,
+    metavar="COPY",
+    help="A backup, a series of backups or a live copy. Can be repeated.",
+)
+@click.option(
+    "--archive", metavar="ARCHIVE", help="The directory for the damaged logs. --execute needs it."
+)
+@click.option(
+    "--config",
+    metavar="FILE",
+    help="The broker's configuration file. Its log_dir and backup_series_dir are the defaults of "
+    "--log-dir and --from.",
+)
+@click.option(
+    "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
+)
+def repair(
+    log_dir: str | None,
+    sources: Sequence[str],
+    archive: str | None,
+    config: str | None,
+    execute: bool,
+) -> None:
+    """Put the originals of damaged records back from a copy, and keep all offsets.
+
+    A record comes back only if it matches the checksum that DIR has for its offset. Nothing changes
+    unless that cures all damage, apart from gaps. Without --execute, the broker can keep running.
+    With it, stop the broker first, and run the command as the broker's account or as root.
+
+    \b
+    Examples:
+      cursus repair --config /etc/cursus/cursus.yaml
+      cursus repair --log-dir /var/lib/cursus --from /var/backups/cursus \\
+          --archive /var/backups/cursus/damaged --execute
+
+    If the command is interrupted, run it again to finish.
+
+    \b
+    Exit codes:
+      0  The directory is repaired, can be repaired, or needs no repair.
+      3  The same, but gaps remain. The output names them.
+      1  No repair is possible, or the command has failed.
+    """
+    if execute and archive is None:
+        raise click.UsageError("--execute needs --archive, a directory for the damaged logs")
+    request = _build_request(log_dir, sources, archive, config, execute)
+    show_on_terminal()
+    try:
+        result = run_repair(request)
+    except StorageLockedError:
+        _fail(f"a broker or another command is using {request.log_dir}. Stop it first")
+    except (EditError, ReplaceError, LogDirectoryError) as error:
+        _fail(str(error))
+    except OSError as error:
+        is_midway = execute and os.path.isdir(request.log_dir)
+        text = describe_os_error(error, request.log_dir)
+        _fail(f"{text}. {_AFTER_INTERRUPTION}" if is_midway else text)
+    except KeyboardInterrupt:
+        if execute:
+            print_message(_AFTER_INTERRUPTION)
+        raise
+    for problem in result.unreadable_copies:
+        print_message(f"warning: a copy was not searched: {problem}")
+    if result.repair.damage or result.repair.originals.unmatched:
+        print_sentences(report.format_refusal(request, result))
+        sys.exit(_FAILED)
+    print_sentences(report.format_result(request, result))
+    if result.repair.gaps:
+        sys.exit(_GAPS_REMAIN)
+
+
+def _fail(text: str) -> NoReturn:
+    print_message(f"error: {text}")
+    sys.exit(_FAILED)
+
+
+def _build_request(
+    log_dir: str | None,
+    sources: Sequence[str],
+    archive: str | None,
+    config: str | None,
+    execute: bool,
+) -> Request:
+    """Take the paths that the user has left out from the configuration file."""
+    settings: dict[str, Any] = {}
+    if config is not None:
+        try:
+            loaded = load_to_predict(config)
+        except ConfigError as error:
+            _fail(str(error))
+        for warning in loaded.warnings:
+            print_message(f"warning: {warning}")
+        settings, config = dict(loaded.explicit), os.path.abspath(config)
+    log_dir = settings.get("log_dir") if log_dir is None else log_dir
+    if not sources and (series := settings.get("backup_series_dir")):
+        sources = [series]
+    if log_dir is None:
+        raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
+    if not sources:
+        raise click.UsageError("pass --from, or a --config that sets backup_series_dir")
+    return Request(log_dir, sources, archive, execute, config, settings)

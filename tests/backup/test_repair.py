@@ -1,0 +1,335 @@
+"""`cursus repair` restores the very bytes that a log had, or changes nothing."""
+
+import os
+import shutil
+import struct
+import time
+from pathlib import Path
+
+import pytest
+from support.repairs import (
+    ACTIVE,
+    FIRST,
+    SECOND,
+    WHOLE,
+    assert_refused,
+    change,
+    forbid_links,
+    here,
+    made,
+    make_value,
+    open_storage,
+    overwrite,
+    read_bytes,
+    read_files,
+    repair,
+    send,
+    zero_block,
+)
+from support.sync_watch import SyncWatch
+
+from cursus import layout
+from cursus.backup import trees
+from cursus.backup.editing import EditError
+from cursus.backup.repair.run import Request, run_repair
+from cursus.backup.staging import back_up
+from cursus.formats.crc32c import crc32c
+from cursus.formats.record import Record
+from cursus.host.room import DiskSpace
+from cursus.storage.disk.durable import Durable
+
+__all__ = ["here", "made"]  # fixtures
+
+PREVIEW = "--log-dir log --from fresh"
+DAY_NS = 86_400 * 10**9
+
+
+def locate_archived(log):
+    return Path("archive", log.relative_to("log"))
+
+
+@pytest.mark.parametrize(
+    ("damage", "offsets"),
+    [
+        (lambda: change(SECOND, 12), "offset 12"),
+        (lambda: change(ACTIVE, 29), "offset 29"),
+        (lambda: zero_block(SECOND), "offsets 13 to 17"),
+        (lambda: overwrite(FIRST, 0, b"\x7f"), "offset 0"),
+        (lambda: overwrite(ACTIVE, 0, bytes(ACTIVE.stat().st_size)), "offsets 20 to 29"),
+    ],
+)
+def test_damaged_bytes_come_back_and_nothing_else_changes(damage, offsets):
+    SECOND.chmod(0o440)
+    before = read_files("log")
+    damage()
+    status, said = repair()
+    assert (status, said[:9]) == (0, "REPAIRED:")
+    assert f"orders/0: {offsets}, from fresh" in said
+    assert read_files("log") == before
+
+
+@pytest.mark.parametrize("log", [FIRST, SECOND, ACTIVE], ids=["first", "second", "active"])
+@pytest.mark.parametrize("size", [None, 0, 5000])
+def test_a_short_or_deleted_log_comes_back_with_the_time_of_its_checksums(log, size):
+    before, written = read_bytes("log"), time.time_ns() - 3 * DAY_NS
+    os.utime(log.with_suffix(".crc"), ns=(written, written))
+    log.unlink() if size is None else os.truncate(log, size)
+    assert repair()[0] == 0
+    assert (read_bytes("log"), log.stat().st_mtime_ns) == (before, written)
+
+
+def test_a_short_log_with_unchecked_records_keeps_its_later_time():
+    """Otherwise retention would delete the records that came after the last checksum too early."""
+    with open_storage(log_record_checksums=False) as storage:
+        send(storage, [30])
+    with open_storage() as storage:
+        send(storage, [31, 32])
+    back_up("log", "newest")
+    os.utime(ACTIVE.with_suffix(".crc"), (1e9, 1e9))
+    os.truncate(ACTIVE, ACTIVE.stat().st_size - 100)
+    cut_at = ACTIVE.stat().st_mtime_ns
+    status, said = repair(f"{WHOLE} --from newest")
+    assert (status, ACTIVE.stat().st_mtime_ns) == (0, cut_at)
+    assert "also have 1 record without a checksum" in said
+
+
+def test_each_record_comes_from_the_first_copy_that_has_it_intact():
+    before = read_files("log")
+    zero_block(SECOND)
+    change(Path("old", SECOND.relative_to("log")), 14)
+    status, said = repair("--log-dir log --from old --from fresh --archive archive --execute")
+    assert "offset 13, from old orders/0: offsets 14 to 17, from fresh" in said
+    assert (status, read_files("log")) == (0, before)
+
+
+def test_a_compacted_log_gets_no_removed_record_back():
+    with open_storage() as storage:
+        storage.create_topic("prices", {"partitions": 1, "cleanup_policy": "compact"})
+        for number in range(10):
+            record = Record(key=b"%d" % (number % 4), payload=make_value(number))
+            storage.publish("prices", 0, [record])
+        storage.partition("prices", 0).roll()
+    back_up("log", "uncompacted")
+    with open_storage() as storage:
+        assert storage.compact("prices", 0).records_removed == 6
+    before = read_bytes("log")
+    os.truncate(Path("log/prices", layout.segment_log(0, 0)), 1500)
+    status, said = repair(f"{WHOLE} --from uncompacted")
+    assert "prices/0: offsets 7 to 9, from uncompacted" in said
+    assert (status, read_bytes("log")) == (0, before)
+
+
+@pytest.mark.slow
+def test_the_preview_changes_nothing_also_beside_a_running_broker():
+    with open_storage():
+        change(SECOND, 12)
+        assert_refused("CAN BE REPAIRED: a repair would put 1 record back", PREVIEW, status=0)
+        assert "stop the broker, and run the command again with --archive" in repair(PREVIEW)[1]
+        assert_refused("a broker or another command is using log")
+
+
+def test_a_healthy_directory_needs_no_repair():
+    assert_refused("NOTHING TO REPAIR", status=0)
+
+
+def test_the_configuration_names_the_directory_and_the_series():
+    os.mkdir("series")
+    os.rename("fresh", "series/2030-01-01T030000Z")
+    os.rename("old", "series/2030-01-02T030000Z.suspect")
+    Path("cursus.yaml").write_text("log_dir: log\nbackup_series_dir: series\n")
+    zero_block(SECOND)
+    status, said = repair("--config cursus.yaml")
+    assert status == 0
+    assert "offsets 13 to 14, from series/2030-01-02T030000Z.suspect" in said
+    assert "offsets 15 to 17, from series/2030-01-01T030000Z" in said
+
+
+# -- what stays missing ------------------------------------------------------------------
+
+
+def test_nothing_changes_if_a_damaged_record_is_in_no_copy():
+    change(FIRST, 3)
+    zero_block(SECOND)
+    words = "--log-dir log --from old --archive archive --execute"
+    assert_refused("in no copy (1 copy searched): orders/0: offsets 15 to 17", words)
+    assert_refused("run: inspect-db verdict log --fill-from old", words)
+
+
+@pytest.mark.parametrize("name", [layout.MANIFEST, SECOND.relative_to("log")])
+def test_nothing_changes_if_another_file_is_damaged_too(name):
+    change(FIRST, 3)
+    SECOND.with_suffix(".crc").unlink()
+    overwrite(Path("log", name), 4, b"\0")
+    assert_refused("NOT REPAIRED: log would still be damaged.")
+    assert_refused("A repair cures only records that have checksums")
+
+
+def test_remaining_gaps_are_named_with_exit_code_3():
+    before = FIRST.read_bytes()
+    FIRST.unlink()
+    SECOND.unlink()
+    status, said = repair("--log-dir log --from old --archive archive --execute")
+    assert (status, FIRST.read_bytes(), SECOND.exists()) == (3, before, False)
+    assert said.startswith("REPAIRED IN PART")
+    assert "These offsets stay missing: orders/0: offsets 10 to 19" in said
+    assert repair()[0] == 0
+
+
+def test_a_log_that_retention_was_deleting_does_not_come_back():
+    FIRST.with_suffix(".index").unlink()
+    FIRST.unlink()
+    repair()
+    assert not FIRST.exists()
+
+
+@pytest.mark.parametrize(("offset", "passed"), [(25, "offsets 10 to 19"), (15, None), (10, None)])
+def test_a_group_that_has_passed_the_damage_is_named(offset, passed):
+    with open_storage() as storage:
+        storage.commit_offsets("billing", "orders", {0: offset})
+    os.truncate(SECOND, 0)
+    said = repair()[1]
+    assert (f'"billing" ({passed} of orders/0)' in said) if passed else "billing" not in said
+
+
+def test_a_group_that_had_read_the_records_before_the_copy_is_not_named():
+    change(FIRST, 3)
+    assert "billing" not in repair()[1]
+
+
+def test_a_record_of_another_history_is_not_taken_although_its_checksum_matches():
+    """All values of one length that end with their own CRC32C give a frame the same checksum."""
+    for name, second in (("earlier", 1.8e9), ("later", 1.9e9)):
+        value = name[0].encode() * 100
+        with open_storage(name, now_ns=lambda second=second: int(second * 1e9)) as storage:
+            storage.create_topic("sums", {"partitions": 1})
+            record = Record(payload=value + struct.pack("<I", crc32c(value)))
+            storage.publish("sums", 0, [record])
+    earlier, later = (Path(it, "sums", layout.segment_log(0, 0)) for it in ("earlier", "later"))
+    assert crc32c(earlier.read_bytes()) == crc32c(later.read_bytes())
+    overwrite(later, later.read_bytes().index(b"lll"), b"!")
+    assert_refused("in no copy", "--log-dir later --from earlier --archive archive --execute")
+
+
+# -- refusals ----------------------------------------------------------------------------
+
+
+def test_checksums_of_other_logs_prove_nothing():
+    with open_storage("other") as storage:
+        storage.create_topic("orders", {"partitions": 1})
+        for number in range(10):
+            storage.publish("orders", 0, [Record(payload=make_value(number + 50))])
+    FIRST.chmod(0o600)
+    shutil.copyfile(Path("other", FIRST.relative_to("log")), FIRST)
+    assert_refused("the checksums may belong to other logs")
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("--log-dir old --from fresh --archive archive", "old is a backup, which must stay"),
+        ("--log-dir nowhere --from fresh --archive archive", "No such file"),
+        ("--log-dir log --from log --archive archive", "outside the log directory"),
+        ("--log-dir log --from nowhere --archive archive", '"nowhere" is not a directory'),
+        ("--log-dir log --from fresh.tar --archive archive", "Unpack an archive first"),
+        ("--log-dir log --from fresh --archive log/archive", "must be outside"),
+        ("--log-dir log --from fresh --archive fresh/archive", "must be outside"),
+        ("--log-dir log --from fresh --archive old", "must be outside"),
+        ("--log-dir log --from fresh --archive fresh.tar", "is not a directory"),
+        ("--log-dir log --from fresh --archive no/parent", "cannot be created"),
+    ],
+)
+def test_a_wrong_path_is_refused(words, text):
+    shutil.make_archive("fresh", "tar", "fresh")
+    change(SECOND, 12)
+    assert_refused(text, f"{words} --execute")
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (f"{PREVIEW} --execute", "needs --archive"),
+        ("--log-dir log", "pass --from"),
+        ("", "--log-dir"),
+    ],
+)
+def test_a_missing_option_is_named(words, text):
+    assert_refused(text, words, status=2)
+
+
+def test_the_free_space_is_checked_first(monkeypatch):
+    change(SECOND, 12)
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(SECOND.stat().st_size - 1, 10**9))
+    assert_refused("the repair")
+
+
+# -- the archive, and the order of the steps ---------------------------------------------
+
+
+def test_the_archive_gets_the_damaged_file_itself():
+    change(SECOND, 12)
+    damaged, status = SECOND.read_bytes(), SECOND.stat()
+    repair()
+    archived = locate_archived(SECOND)
+    assert (archived.read_bytes(), os.path.samestat(archived.stat(), status)) == (damaged, True)
+    assert Path("archive").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("can_link", [True, False])
+def test_a_second_repair_keeps_the_first_archived_log(monkeypatch, can_link):
+    if not can_link:
+        forbid_links(monkeypatch)
+    versions = []
+    for number in (12, 13):
+        change(SECOND, number)
+        versions.append(SECOND.read_bytes())
+        assert repair()[0] == 0
+    assert [it.read_bytes() for it in sorted(Path("archive/orders").iterdir())] == versions
+
+
+@pytest.mark.parametrize("can_link", [True, False])
+def test_each_step_is_durable_before_the_next(here, monkeypatch, can_link):
+    change(SECOND, 12)
+    if not can_link:
+        forbid_links(monkeypatch)
+    watch = SyncWatch(here, monkeypatch)
+    repair()
+    assert watch.unsynced_before("rename", str(SECOND)) <= {"log", "log/orders", "log/.cursus*"}
+    if not can_link:
+        assert watch.unsynced_before("rename", str(locate_archived(SECOND)), "*.tmp") == set()
+    assert watch.unsynced("log/orders*") == set()
+
+
+def test_a_second_run_syncs_what_a_killed_one_has_renamed(here, monkeypatch):
+    change(SECOND, 12)
+    watch = SyncWatch(here, monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(trees, "sync_folders", lambda *_: None)
+        repair()
+    assert watch.unsynced("log/orders") == {"log/orders"}
+    assert repair()[1].startswith("NOTHING TO REPAIR")
+    assert watch.unsynced("log/orders") == set()
+
+
+def test_a_copy_that_changes_after_the_plan_does_not_reach_the_log():
+    def damage_copy(operation):
+        if operation.kind == "link":
+            change(Path("fresh", SECOND.relative_to("log")), 14)
+
+    zero_block(SECOND)
+    before = read_files("log")
+    with pytest.raises(EditError, match="did not read back as planned"):
+        run_repair(Request("log", ["fresh"], "archive", execute=True), Durable(damage_copy))
+    assert read_files("log") == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_root_leaves_the_files_with_the_account_of_the_broker():
+    Path("log", layout.LOG_DIR_LOCK).unlink()
+    change(FIRST, 3)
+    SECOND.unlink()
+    for path in Path("log").rglob("*"):
+        os.chown(path, 65534, 65534)
+    assert repair()[0] == 0
+    assert {(it.stat().st_uid, it.stat().st_gid) for it in Path("log").rglob("*")} == {
+        (65534, 65534)
+    }

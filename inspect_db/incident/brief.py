@@ -69,6 +69,8 @@ def arrange(
     page = Page(assessment, offers, judgement.findings, notes, {})
     if everything:
         return page
+    # Beside a repair, the recovery costs more and brings back nothing more.
+    page = page._replace(offers=[it for it in offers if it.kind != text.RECOVERY_INSTEAD])
     page = _fold_similar_offers(page)
     if text.has_full_procedure(assessment):
         page = _drop_explained_findings(_drop_signs_of_crash(page))

@@ -86,7 +86,7 @@ def _assess(
     fill_from: Sequence[str],
 ) -> Judgement:
     assessment, offers, is_behind, scrub = verdict.assess_safely(
-        evidence, plan, config, settings, fill_from
+        evidence, plan, config, settings, fill_from, is_only_a_check=True
     )
     return replace(
         Judgement.of(plan),

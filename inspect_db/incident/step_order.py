@@ -7,6 +7,7 @@ and installs it. Their numbers must agree, so a cutover gets notes instead of fu
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
@@ -14,6 +15,12 @@ from inspect_db.check.steps import PlannedStep, add_notes, compose_text, find_st
 
 OUTDATED_MANIFEST: Final = (
     "The manifest is older than the logs, so the ACLs and retention of any topic may be outdated."
+)
+_STOP_ONLY_BROKER: Final = replace(
+    STOP, action="Stop the broker (applications that retry can keep running)."
+)
+_RESTART_FAILED: Final = PlannedStep(
+    "applications", "Restart any application that has stopped with an error."
 )
 
 
@@ -87,6 +94,13 @@ def add_searches(
         return add_notes(steps, "build", "before", *map(compose_text, searches))
     index = find_step(steps, "stop") + 1 if has_step(steps, "stop") else 0
     return [*steps[:index], *searches, *steps[index:]]
+
+
+def add_repair(repair: Sequence[PlannedStep], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    """Put the steps of a ``repair`` in front of the ``steps`` that the repaired directory needs."""
+    if all(item.kind == "start" for item in steps):  # to applications, this is a mere restart
+        return [_STOP_ONLY_BROKER, *repair, START, _RESTART_FAILED]
+    return add_start_steps([STOP, *repair, *(item for item in steps if item.kind != "stop")])
 
 
 def add_after_stop(step: PlannedStep, steps: Sequence[PlannedStep]) -> list[PlannedStep]:

@@ -37,6 +37,8 @@ NOT_STORED: Final = (
 #: The numbers of rows and of optional steps that are shown without ``--all``.
 ROWS: Final = 8
 OFFERS: Final = 4
+#: The kind of the optional step that has the recovery, if the numbered steps repair the directory.
+RECOVERY_INSTEAD: Final = "recovery_instead_of_repair"
 _DEFAULT_SUBJECTS: Final = {
     "read_again": "other groups, if any",
     "never_read": "any group",
@@ -173,6 +175,11 @@ def recovers(assessment: Assessment) -> bool:
     )
 
 
+def repairs(assessment: Assessment) -> bool:
+    """Do the steps put records back with ``cursus repair``?"""
+    return find_command(assessment.recovery_steps, "cursus repair") is not None
+
+
 def has_full_procedure(assessment: Assessment) -> bool:
     """Do the steps lead from a loss or from damage to a running broker?
 
@@ -180,7 +187,7 @@ def has_full_procedure(assessment: Assessment) -> bool:
     """
     kinds = {item.kind for item in assessment.incidents}
     starts = find_command(assessment.recovery_steps, "systemctl start") is not None
-    is_serious = bool(assessment.impact) or recovers(assessment)
+    is_serious = bool(assessment.impact) or recovers(assessment) or repairs(assessment)
     return starts and is_serious and "other_release" not in kinds
 
 

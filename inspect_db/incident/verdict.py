@@ -184,12 +184,10 @@ def assess_plan(
             *retention.warn_of_overdue_segments(evidence, plan, settings),
         )
     scans = [scan for item in plan.partitions.values() for scan in item.log.segments]
-    readable = sum(it.record_count + sum(run.records for run in it.unreachable) for it in scans)
-    checked = sum(it.checked_records for it in scans)
     judgement = replace(
         Judgement.of(plan),
-        checked_records=checked,
-        unchecked_records=readable - checked,
+        checked_records=sum(it.checked_records for it in scans),
+        unchecked_records=sum(it.unchecked_records for it in scans),
         assessment=assessment,
         offers=offers,
         behind_copy=behind_backup,
@@ -231,6 +229,7 @@ def assess_safely(
     *,
     is_from_archive: bool = False,
     same_topics: Sequence[str] = (),
+    is_only_a_check: bool = False,
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
     """Return the assessment, the optional steps, whether a backup has more data, and the scrub.
 
@@ -256,6 +255,7 @@ def assess_safely(
             is_from_archive=is_from_archive,
             config=config_file,
             same_topics=same_topics,
+            is_only_a_check=is_only_a_check,
         )
         with stage("computing the impact"):
             result = assess(evidence, plan, config, context)
@@ -478,7 +478,10 @@ def _format_assessed(
     after_steps = list(text.format_offers(optional_steps, footnotes, everything=everything))
     if any(item.kind in _BEFORE_A_START for item in optional_steps) and assessment.recovery_steps:
         before_steps, after_steps = before_steps + after_steps, []
-    comparison = list(_describe_scrub(judgement.scrub, judgement.log_dir, everything=everything))
+    remedy = "The repair" if text.repairs(assessment) else "A recovery"
+    comparison = list(
+        _describe_scrub(judgement.scrub, judgement.log_dir, remedy, everything=everything)
+    )
     # The differences must be read before the steps that decide them. Beside an incident, a
     # comparison that found no difference would only distract.
     if judgement.scrub.has_findings:
@@ -521,7 +524,7 @@ def _summarize_findings(
         yield code if is_single_code and f" {where}:" in incident_texts else line
 
 
-def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:
+def _describe_scrub(scrub: Scrub, log_dir: str, remedy: str, *, everything: bool) -> Iterator[str]:
     """Yield the section about the comparison with the backups, after an empty line."""
     if scrub.comparisons:
         noun = "backups" if len(scrub.comparisons) > 1 else "backup"
@@ -529,9 +532,9 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
     differences = [
         f"{item.topic}/{item.partition}: {describe_difference(item)}. "
         + (
-            "A recovery takes the backup's record."
+            f"{remedy} takes the backup's record."
             if item.replaced
-            else f"A recovery keeps the directory's record, because {item.reason}."
+            else f"{remedy} keeps the directory's record, because {item.reason}."
         )
         for item in sorted(scrub.differences, key=lambda item: item.replaced)
     ]

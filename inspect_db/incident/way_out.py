@@ -2,7 +2,8 @@
 
 ``planner`` decides which procedure a directory needs, and calls these functions for its steps.
 There are two main procedures: keep the directory (perhaps after small repairs), or recover its
-records into a new directory and install that. Commands are for a POSIX shell with GNU tools.
+records into a new directory and install that. Commands are for a POSIX shell with GNU tools. The
+step for ``cursus repair`` is in ``repair``.
 
 An *orphan* is a topic directory that the manifest does not declare.
 """
@@ -62,11 +63,18 @@ class CommandContext:
     is_from_archive: bool = False
     config: str | None = None
     same_topics: Sequence[str] = ()
+    #: Nobody follows the steps, so the figures need not be those after a repair.
+    is_only_a_check: bool = False
 
     @property
     def is_read_only(self) -> bool:
         """Is the directory an archive or a backup, which must stay as it is?"""
         return self.is_from_archive or is_unused_backup(self.log_dir)
+
+    @property
+    def may_repair(self) -> bool:
+        """May the steps use ``cursus repair``?"""
+        return not (self.is_only_a_check or self.is_read_only)
 
     @property
     def broker_option(self) -> str:
@@ -149,8 +157,8 @@ SUGGEST_ORIGINALS: Final = replace(
 RECOVERY_DRAWBACKS: Final = (
     "A recovery renumbers the records, and does not bring the lost ones back."
 )
-#: Exit code 3 of ``inspect-db salvage`` means that it has saved what it could.
-_ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
+#: Exit code 3 of ``inspect-db salvage`` or ``cursus repair`` means that it has done what it could.
+ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
 
 def build_step_for_archive(*, rebuilds: bool) -> PlannedStep:
@@ -260,7 +268,9 @@ def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Pla
     )
 
 
-def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> PlannedStep:
+def build_rename_step(
+    context: CommandContext, renames: Sequence[Rename], *, is_enough: bool = True
+) -> PlannedStep:
     """Return the step that reverts renames. The files in a renamed directory come before it."""
     current_paths = {item.original: item.current_path for item in renames}
     inner, outer = [], []
@@ -275,7 +285,7 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Pla
             "before", "Make sure that no program deletes files in the log directory any more."
         )
     return PlannedStep("repair", "Undo the rename.", command).with_notes(
-        "after", "The startup check then passes."
+        "after", "The startup check then passes." if is_enough else ""
     )
 
 
@@ -324,7 +334,7 @@ def build_save_transactions_step(
         "save",
         action,
         f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)}{options} "
-        + _ACCEPT_INCOMPLETE,
+        + ACCEPT_INCOMPLETE,
     ).with_notes("after", f"{note} for the application's team.")
 
 
@@ -338,7 +348,7 @@ def build_orphan_steps(
             "save",
             f'Save the {format_quantity(records, "record")} of "{topic}".',
             f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {output} "
-            + _ACCEPT_INCOMPLETE,
+            + ACCEPT_INCOMPLETE,
         ).with_notes(
             "after",
             "If nobody has deleted this topic, run `cursus restore` on the saved directory after "
@@ -400,7 +410,7 @@ def build_topic_copy_steps(
     move = PlannedStep("repair", f'Move "{orphan.folder}" out of the log directory.', move_command)
     yield move.with_notes("after", advice)
     if orphan.unshared_records:
-        command = f"inspect-db salvage {moved} -o {output} {_ACCEPT_INCOMPLETE}"
+        command = f"inspect-db salvage {moved} -o {output} {ACCEPT_INCOMPLETE}"
         yield PlannedStep("save", "Save its records.", command).with_notes(
             "after",
             f'The topic "{orphan.topic}" is missing {orphan.unshared_records:,} of them, '

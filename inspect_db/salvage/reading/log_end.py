@@ -41,7 +41,7 @@ def explain_unproven_end(log: Log) -> str | None:
         more = f"the log has lost its end, and may have had records from offset {log.end} on"
         if log.hwm < log.end:
             return f"{more}, because its checkpoint is missing or outdated"
-        if _may_checkpoints_lag(log.plan):
+        if may_checkpoints_lag(log.plan):
             return f"{more}, because the broker was not stopped cleanly"
     elif names := _list_producers_ahead_after_gaps(log):
         return f"the last records of the producers {format_names(names)} are lost, but in no gap"
@@ -113,7 +113,7 @@ def _list_producers_ahead_after_gaps(log: Log) -> list[str]:
     ]
 
 
-def _may_checkpoints_lag(plan: Plan) -> bool:
+def may_checkpoints_lag(plan: Plan) -> bool:
     """Does any file show that the broker did not write its checkpoints when it stopped?"""
     # A file that ends below its checkpoint was truncated afterwards, so only these can be torn.
     last_written = {layout.JOURNAL}

@@ -6,6 +6,8 @@ In a third of the seeds, this happens under a running broker. Then come a verdic
 *unchanged*  a reader receives only records of the ledger, and groups keep their offsets
 *complete*   a reader skips no record, and stops early only with an error
 *logged*     a running broker logs the damage at which a read fails
+*repaired*   with a fresh copy, the verdict's repair restores every byte, also after that start, and
+             in every fourth seed also of a second log that is shortened or deleted
 
 A record that only its checksum shows as changed must not hold back the records before it.
 """
@@ -14,25 +16,30 @@ import argparse
 import asyncio
 import json
 import logging
+import os
 import random
+import shlex
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import redirect_stdout
+from contextlib import chdir, redirect_stdout
 from functools import lru_cache
 from io import BytesIO, TextIOWrapper
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+from click.testing import CliRunner
 from server.running import RunningBroker
 
 from campaigns.flips.store import READERS, TOPICS, Reader, Store, connect, fill_store, start_broker
 from campaigns.incidents.exemptions import InFlips
-from campaigns.incidents.history import put
+from campaigns.incidents.history import copy_of, put
+from campaigns.incidents.repair_invariants import list_differing_files
 from campaigns.incidents.seeds import Campaign, Result
 from campaigns.incidents.traces import frames
 from campaigns.incidents.witnesses import records_in
+from cursus.cli.main import main as cursus
 from cursus.formats.record import decode
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.cli.program import run
@@ -87,9 +94,9 @@ def _make_store(number: int) -> Store:
         return store
 
 
-def _run_strict_verdict(log_dir: Path) -> tuple[int, dict]:
+def _run_strict_verdict(log_dir: Path, *options: str) -> tuple[int, dict]:
     with redirect_stdout(TextIOWrapper(BytesIO(), write_through=True)) as output:
-        status = run(["verdict", str(log_dir), "--strict", "--json"])
+        status = run(["verdict", str(log_dir), "--strict", "--json", *options])
     text = output.buffer.getvalue().decode()
     assert "Because of a bug" not in text, "the assessment has raised an exception"
     return status, json.loads(text)
@@ -128,6 +135,46 @@ def check_seed(result: Result) -> Iterator[str]:
             with start_broker(log_dir) as broker:
                 found = asyncio.run(_check_reads(broker, store, damage, counts, codes))
             yield from (f"{text}, with {sorted(codes)}" for text in found)
+        yield from _check_repairs(store, damage, log_dir, result, rng)
+
+
+def _check_repairs(
+    store: Store, damage: Damage, used_dir: Path, result: Result, rng: random.Random
+) -> Iterator[str]:
+    """Repair the damage in ``used_dir``, on which a broker may have run, and in a new directory."""
+    copy, new_dir = used_dir.with_name("copy"), used_dir.with_name("again")
+    logs = {name: file for name, file in store.files.items() if name.endswith(".log")}
+    put(store.files, copy)
+    if (used_dir / damage.path).read_bytes() == damage.data:  # no start has cut off a torn tail
+        result.counts["repairs after a broker has run"] += 1
+        yield from _follow_repair(used_dir, copy)
+        found = {name: file for name, file in copy_of(used_dir).items() if name in logs}
+        # A broker may have appended to the consumer offsets.
+        if wrong := [name for name in logs if not found[name][0].startswith(logs[name][0])]:
+            yield f"after a start and a repair, these logs differ: {wrong}"
+    put(store.files, new_dir)
+    damage.apply(new_dir)
+    if result.seed % 4 == 3:
+        path = rng.choice([name for name, (data, _) in logs.items() if data])
+        size = rng.choice([None, 0, rng.randrange(logs[path][1])])
+        result.story.append(f"before the repair, {path} has the size {size}")
+        result.counts["repairs of a deleted log" if size is None else "repairs of a short log"] += 1
+        (new_dir / path).unlink() if size is None else os.truncate(new_dir / path, size)
+    yield from _follow_repair(new_dir, copy)
+    if wrong := list_differing_files(copy_of(new_dir), store.files):
+        yield f"after a repair, these files differ: {wrong}"
+
+
+def _follow_repair(log_dir: Path, copy: Path) -> Iterator[str]:
+    with chdir(log_dir.parent):
+        _, verdict = _run_strict_verdict(log_dir, "--fill-from", str(copy))
+    commands = [shlex.split(it["command"]) for it in verdict["way_out"] if it["command"]]
+    if [it[1] for it in commands] != ["stop", "repair", "start"]:
+        yield f"with a fresh copy, the steps are {[it[:2] for it in commands]}"
+    elif (done := CliRunner().invoke(cursus, commands[1][1:])).exit_code:
+        yield f"the repair exits with {done.exit_code}: {done.output} {done.exception!r}"
+    elif status := _run_strict_verdict(log_dir)[0]:
+        yield f"after the repair, the strict verdict exits with {status}"
 
 
 async def _check_reads(

@@ -2,7 +2,8 @@
 
 Every lost, skipped or redelivered record must lie within the verdict's figures, and a recovery that
 is called complete must have every record. Only what no file shows is exempt (``hidden.py``). In a
-whole run, the verdict must name the causes of 90% of the incidents that have left a trace.
+whole run, the verdict must name the causes of 90% of the incidents that have left a trace. If only
+logs with checksums are damaged, a repair from a fresh copy must restore every byte.
 
     seeds from   incidents
     0            one or two accidents, with up to two backups (``scenarios.py``)
@@ -25,6 +26,7 @@ from campaigns.incidents import (
     access_invariants,
     copy_invariants,
     figure_invariants,
+    repair_invariants,
     restarts,
     step_invariants,
     time_invariants,
@@ -89,6 +91,9 @@ def check_seed(result, show=False, only=WEIGHTS, checksums=False):
             (work := Path(name, "again")).mkdir()
             operator = Operator(work, scenario)
         yield from _check(scenario, operator, counts)
+        yield from repair_invariants.a_fresh_copy_undoes_the_damage(
+            scenario, Path(name, "repair"), counts
+        )
         if scenario.uncopied and counts["changed records left out"]:
             (work := Path(name, "keeping")).mkdir()
             yield from _check_keeping(scenario, Operator(work, scenario))
@@ -194,6 +199,7 @@ def _check(scenario, operator, counts):
         yield from time_invariants.a_recovery_keeps_the_times(scenario, operator, counts)
         yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
+    counts["repairs"] += operator.has_repaired
     counts.update(filter(None, [operator.killed]))
     offers = [item for item in verdict["offers"] if item["kind"] not in {*MACHINE, KEEP}]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])

@@ -32,6 +32,7 @@ from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import FaultScenario
 from campaigns.incidents.service import systemctl
 from cursus.broker.blocking import BlockingRuntime
+from inspect_db.incident.way_out import ACCEPT_INCOMPLETE
 
 #: More records than any partition gets in three days.
 NEW_RECORDS = 70
@@ -50,18 +51,18 @@ class Operator:
     #: Has a backup changed after its checksums were written?
     has_rotten_backup = False
 
-    def __init__(self, work: Path, scenario):
+    def __init__(self, work: Path, scenario, *, has_archives=True):
         self.work, self.logs = work, work / "logs"
         #: The command that is still to be killed, and how the operator reacts.
         self.victim, self.asks_again, self.delay = scenario.interruption
-        self.killed = None
+        self.killed, self.has_repaired = None, False
         #: What `recover` and `replace` have printed, if the recovery steps include them.
         self.recovered, self.plan_of_replace = None, ""
         self.set_times = partial(scenario.days.set_times, now=int(time.time()))
         put(scenario.files, self.logs)
         self.set_times(scenario.files, self.logs)
         # Beside an older directory, the copy is the other disk, which can go into service as it is.
-        disk = bool(scenario.older.records)
+        disk = bool(scenario.older.records) or not has_archives
         self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(scenario.named)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
@@ -158,6 +159,9 @@ class Operator:
                     # The broker is idle, so this copy is from one moment.
                     results[False] = self.work / "without"
                     self._copy_idle(results[False])
+                if step["command"].startswith("cursus repair"):
+                    self.has_repaired, self.victim = True, self.victim and "cursus repair"
+                    self.delay /= 100  # it is that much quicker
                 if self.victim and step["command"].startswith(self.victim):
                     steps = self._interrupt(step, steps)
                 else:
@@ -228,8 +232,9 @@ class Operator:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(self.delay)
             process.kill()
-        assert process.returncode in {0, -signal.SIGKILL}, f"{victim} has failed"
-        self.killed = f"{victim} {'killed' if process.returncode else 'too quick to be killed'}"
+        finished = {0, 3} if step["command"].endswith(ACCEPT_INCOMPLETE) else {0}
+        assert process.returncode in {*finished, -signal.SIGKILL}, f"{victim} has failed"
+        self.killed = f"{victim} {'killed' if process.returncode < 0 else 'too quick to be killed'}"
         if not self.asks_again:
             return [step, *rest]
         verdict = json.loads(self.verdict())

@@ -291,7 +291,7 @@ def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, hi
     assert commands == [None, None, None, "systemctl start cursus", None]
     filled = verdict_document(logs, history / "old")
     assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
-    assert any("inspect-db recover" in (step["command"] or "") for step in filled["way_out"])
+    assert any("cursus repair" in (step["command"] or "") for step in filled["way_out"])
 
 
 def test_older_offsets_concern_every_group(logs, history):

@@ -264,6 +264,9 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
     site.commit("before_the_backup", topic, base + 6)
     if damage == "changed record":
         damage_after_a_backup(site, "o4")
+        (
+            site.logs / topic / layout.checksums_of_log(layout.segment_log(0, 0))
+        ).unlink()  # no repair
     else:
         site.back_up("monday")
         for path in (site.logs / topic).glob(layout.segment_log(0, base)[:-3] + "*"):

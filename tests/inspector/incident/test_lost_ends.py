@@ -101,6 +101,7 @@ def test_a_backup_with_half_of_a_damaged_end_does_not_fill_it(logs):
 
 def test_the_verdict_says_that_a_recovery_will_warn_of_an_unfinished_record(logs, backup):
     zero(logs / FIRST, 3, 4)
+    (logs / FIRST).with_suffix(".crc").unlink()  # or else a repair would do
     with (logs / ACTIVE).open("ab") as file:
         file.write((logs / SECOND).read_bytes()[:10])
     document = verdict_document(logs, backup)

@@ -77,7 +77,9 @@ def test_one_line_names_all_old_backups_and_the_recovery_is_complete(recovered, 
     paths = [backups / name for name in ("old", "abandoned", "first")]
     sentence = f"{paths[0]}, {paths[1]} were not used, because they predate an earlier recovery"
     document = verdict_document(recovered, *paths)
-    assert [(it["text"], it["command"]) for it in document["offers"]] == [(f"{sentence}.", None)]
+    unused, recovery = document["offers"]
+    assert (unused["text"], unused["command"]) == (f"{sentence}.", None)
+    assert recovery["kind"] == "recovery_instead_of_repair"
     assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
     options = [f"--fill-from={path}" for path in paths]
     assert run(["recover", str(recovered), "-o", "again", *options]) == 0

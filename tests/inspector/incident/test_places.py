@@ -55,7 +55,9 @@ def test_the_folder_above_serves_if_the_working_directory_does_not(
     folders = {"memory": "/dev/shm", "log directory": logs, "copy": backup, "deleted": gone}
     monkeypatch.chdir(folders[where])
     os.rmdir(gone)
-    assert f" -o {tmp_path}/it_s_here-recovered " in get_commands(verdict_document(logs, backup))[1]
+    document = verdict_document(logs, backup)
+    assert f" --archive {tmp_path}/it_s_here-damaged " in get_commands(document)[1]
+    assert f" -o {tmp_path}/it_s_here-recovered " in document["offers"][-1]["text"]
 
 
 def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsys):

@@ -1,0 +1,241 @@
+"""Explain ``cursus repair`` in a verdict: what has happened, what comes back, and the step.
+
+``cursus.evidence.repair`` decides whether the user's backups allow a repair. ``assess`` then
+assesses the directory as it will be afterwards, and adds what these functions return.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from operator import eq
+from typing import Final
+
+from cursus import layout
+from cursus.console.name_lists import join_first
+from cursus.console.shell import quote
+from cursus.console.terminal import format_quantity
+from cursus.evidence.fs.bad_blocks import read_with_zeros
+from cursus.evidence.repair.lost_records import ScannedLogs, has_checked_damage, list_suspects
+from cursus.evidence.repair.passed_records import warn_of_passed_records
+from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS, Repair, check_repair, find_originals
+from cursus.formats.recovery.salvage_report import Difference, PassedRange
+from cursus.replay.changed_records import find_changed_frames
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import select_damage
+from cursus.replay.plan import Plan
+from cursus.replay.startup_config import StartupConfig
+from cursus.replay.suspects import StoragePart, find_involved_parts, have_common_part
+from cursus.replay.unmatched_segments import select_unmatched_segments
+from inspect_db.bootstrap.steps import find_unused_paths
+from inspect_db.check.assessment import Impact, Incident, Kind, Offer
+from inspect_db.check.renames import Rename
+from inspect_db.check.steps import PlannedStep
+from inspect_db.incident import causes, impact, output_folder, way_out
+from inspect_db.incident.losses import UNKNOWN, Count
+from inspect_db.incident.text import RECOVERY_INSTEAD
+from inspect_db.incident.way_out import CommandContext
+from inspect_db.salvage import Backup
+from inspect_db.salvage.reading.log_end import may_checkpoints_lag
+
+#: The other kinds are mere consequences here, such as a journal that seems newer than a short log.
+_REPAIRED_KINDS: Final[frozenset[Kind]] = frozenset({"damaged_bytes", "missing"})
+
+
+# -- whether a repair is possible --------------------------------------------------------
+
+
+def find_repair(
+    evidence: Evidence,
+    plan: Plan,
+    backups: Sequence[Backup],
+    config: StartupConfig | None,
+    context: CommandContext,
+) -> Repair | None:
+    """Return the repair that the user's backups allow, also if it needs one that is an archive."""
+    passed = [it for it in backups if it.source]
+    if not (passed and context.may_repair) or plan.release.age != "current":
+        return None
+    # The newest backup knows best how far each group had read before the damage.
+    passed.sort(key=lambda it: (_is_archive(it), -it.changed_ns))
+    try:
+        originals = find_originals(evidence, ScannedLogs.of(plan), (it.evidence for it in passed))
+        if not originals.logs:
+            return None
+        repair = check_repair(evidence, originals, config, plan.as_of)
+    except OSError:  # the assessment reads the same files, and reports that
+        return None
+    return repair if repair.is_possible else None
+
+
+def _is_archive(backup: Backup) -> bool:
+    return backup.source is not None and backup.source.archive is not None
+
+
+def ask_to_unpack(repair: Repair, backups: Sequence[Backup]) -> PlannedStep | None:
+    """Return the advice for a repair that needs archives, which the command does not read."""
+    used = repair.originals.list_copies()
+    names = [it.source.archive for it in backups if it.source and it.evidence in used]
+    if not (archives := list(filter(None, names))):
+        return None
+    action = f"Unpack {join_first(archives)}, which allows a repair that keeps all offsets."
+    return PlannedStep("search", action).with_notes(
+        "after",
+        "Run `inspect-db verdict` again with the unpacked directory as `--fill-from` before you "
+        "continue.",
+    )
+
+
+def may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) -> bool:
+    """Is all damage in partitions whose logs have lost records with checksums?"""
+    scanned = ScannedLogs.of(plan)
+    if not context.may_repair or plan.topics.undeclared:
+        return False
+    if select_unmatched_segments(evidence, *scanned):
+        return False
+    suspects = {
+        StoragePart(it.ref.topic, it.ref.partition)
+        for it in list_suspects(evidence, scanned)
+        if has_checked_damage(evidence, it)
+    }
+    damage = select_damage(plan.findings)
+    return bool(damage) and all(
+        have_common_part(find_involved_parts([it], plan), suspects) for it in damage
+    )
+
+
+def suggest_copy(context: CommandContext) -> PlannedStep:
+    """Return the search for a backup, if the user has passed none and :func:`may_a_copy_help`."""
+    action = "Look for a backup, which may allow a repair that keeps all offsets."
+    search = replace(way_out.SUGGEST_BACKUP, action=action)
+    if not (context.config and context.settings.get("backup_series_dir")):
+        return search
+    options = f"--log-dir {quote(context.log_dir)} --config {quote(context.config)}"
+    return search.with_notes("after", f"To search your series, run `cursus repair {options}`.")
+
+
+# -- the assessment ----------------------------------------------------------------------
+
+
+def list_incidents(plan: Plan, repair: Repair) -> list[Incident]:
+    """Return the incidents that the repair undoes. ``plan`` is the startup check before it."""
+    incidents = causes.find_incidents(plan, renames=())
+    if known := [it for it in incidents if it.kind in _REPAIRED_KINDS]:
+        return known
+    # Without a copy, the lost end of a log can look like the result of a crash.
+    log, *others = repair.originals.logs
+    records = format_quantity(sum(it.records for it in log.ranges), "record")
+    more = f" (and {format_quantity(len(others), 'more log')} like it)" if others else ""
+    text = f"{log.entry.path} has lost {records} that a backup has{more}"
+    return [causes.make_incident("missing" if log.was_short else "damaged_bytes", text)]
+
+
+def _list_unproven_ends(repair: Repair) -> list[PartitionKey]:
+    """Checksums are not synced, so only a clean stop shows that they list all of a lost end."""
+    logs = (it for it in repair.originals.logs if it.was_short)
+    keys = [it.key for it in logs if repair.get_scan(it).segment.active]
+    return keys if keys and may_checkpoints_lag(repair.plan) else []
+
+
+def compute_impact(
+    repair: Repair, passed: Sequence[PassedRange], renames: Sequence[Rename]
+) -> Iterator[Impact]:
+    """Yield the records that come back, those that a group may never get, and unproven ends."""
+
+    def count_records(key: PartitionKey, first: int, last: int, offsets: int) -> int:
+        index = repair.plan.partitions[key].transactions
+        return max(0, offsets - index.count_markers(last + 1) + index.count_markers(first))
+
+    restored: Counter[PartitionKey] = Counter()
+    # The figure for a renamed log already has all its records.
+    renamed = tuple(f"{it.original}/" for it in renames)
+    logs = (it for it in repair.originals.logs if not f"{it.entry.path}/".startswith(renamed))
+    for key, first, last, offsets, _ in (it for log in logs for it in log.ranges):
+        if key[0] != layout.INTERNAL_TOPIC:
+            restored[key] += count_records(key, first, last, offsets)
+    for (topic, partition), count in sorted(restored.items()):
+        figure = Count.exactly(count)
+        yield from impact.make_row("recoverable", figure, topic=topic, partition=partition)
+    for topic, partition in _list_unproven_ends(repair):
+        if topic != layout.INTERNAL_TOPIC:
+            yield from impact.make_row(
+                "possibly_missing", UNKNOWN, topic=topic, partition=partition
+            )
+    missed: Counter[tuple[str, str]] = Counter()
+    for it in passed:
+        key = it.topic, it.partition
+        missed[it.group, it.topic] += count_records(key, it.first, it.last, it.last - it.first + 1)
+    for (group, topic), count in missed.items():
+        yield from impact.make_row("never_read", Count.at_most(count), topic=topic, group=group)
+
+
+def list_differences(evidence: Evidence, plan: Plan, repair: Repair) -> Iterator[Difference]:
+    """Yield the changed records that the repair replaces. A scrub of its result has none."""
+    changed_logs = {it.path for it in ScannedLogs.of(plan).changed}
+    for log in (it for it in repair.originals.logs if it.entry.path in changed_logs):
+        path = log.entry.path
+        ref = next(it.segment for it in ScannedLogs.of(plan).scans if it.segment.path == path)
+        _, frames = find_changed_frames(evidence, ref)
+        with evidence.open(path) as ours, repair.view.open(path) as original:
+            for position, length, offset in frames:
+                copy = next((it.copy for it in log.ranges if it.first <= offset <= it.last), None)
+                old, new = (read_with_zeros(it, length, position) for it in (ours, original))
+                if copy is not None and old != new:
+                    first = position + list(map(eq, old, new)).index(False)
+                    yield Difference(*log.key, offset, path, first, copy.log_dir, True, None)
+
+
+def build_step(
+    plan: Plan,
+    repair: Repair,
+    passed: Sequence[PassedRange],
+    backups: Sequence[Backup],
+    context: CommandContext,
+) -> PlannedStep:
+    """Return the step that runs the command. Raises :class:`output_folder.NoOutputDirectory`."""
+    log_dir = os.path.realpath(context.log_dir)
+    size = sum(it.entry.size for it in repair.originals.logs if it.had_file)
+    # Beside the log directory, the archive usually needs only hard links.
+    folder = context.choose_directory(
+        output_folder.SpaceNeeded(moved=size),
+        prefer_parent=output_folder.can_rename(log_dir, os.path.dirname(log_dir)),
+    )
+    (archive,) = find_unused_paths(log_dir, folder, ["damaged"])
+    # A running broker may have more damage by the time of its stop, so name every directory.
+    copies = [it for it in backups if it.source and not _is_archive(it)]
+    words = [f"cursus repair --log-dir {quote(context.log_dir)}"]
+    words += [f"--config {quote(context.config)}"] if context.config else []
+    words += (f"--from {quote(it.name)}" for it in sorted(copies, key=lambda it: -it.changed_ns))
+    words += (f"--archive {quote(archive)}", "--execute")
+    words += [way_out.ACCEPT_INCOMPLETE] if repair.gaps else []
+    doubt = ""
+    if unproven := [f"{topic}/{partition}" for topic, partition in _list_unproven_ends(repair)]:
+        doubt = (
+            f"The broker was not stopped cleanly, so the last records of {join_first(unproven)} "
+            "may be lost without a trace. Ask the producers what they sent last."
+        )
+    return PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(
+        "after",
+        "All offsets stay as they are.",
+        doubt,
+        *warn_of_passed_records(passed),
+        AFTER_BAD_BLOCKS if ScannedLogs.of(plan).has_bad_blocks else "",
+    )
+
+
+def offer_recovery(evidence: Evidence, context: CommandContext) -> Offer:
+    """Return the long way, which only ``--all`` shows."""
+    try:
+        new_dir = context.choose_recovery_paths(evidence).new_dir
+    except output_folder.NoOutputDirectory:
+        new_dir = "NEW_DIR"
+    text = (
+        "Recover the directory, if the repair fails. "
+        "A recovery rewrites all topics, and can renumber their records. "
+        "Stop the applications and the broker, run this command, and follow its steps: "
+        f"`{context.format_recover_command(new_dir)}`"
+    )
+    return Offer(RECOVERY_INSTEAD, text, command=None)

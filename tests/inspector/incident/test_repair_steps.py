@@ -1,0 +1,176 @@
+"""The verdict prints `cursus repair` wherever the user's backups allow it."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+from support.repairs import (
+    ACTIVE,
+    FIRST,
+    SECOND,
+    change,
+    here,
+    made,
+    open_storage,
+    overwrite,
+    read_bytes,
+    send,
+    zero_block,
+)
+from support.rides import figures, follow, kinds, verdict_document
+
+from cursus import layout
+from inspect_db.cli.program import run
+
+__all__ = ["here", "made"]  # fixtures
+
+
+def list_programs(document):
+    commands = filter(None, (step["command"] for step in document["way_out"]))
+    return [" ".join(command.split()[:2]) for command in commands]
+
+
+@pytest.fixture
+def show(capsys):
+    def run_verdict(words):
+        status = run(["verdict", *words.split()])
+        return status, " ".join(capsys.readouterr().out.split()).replace(f"{os.getcwd()}/", "")
+
+    return run_verdict
+
+
+@pytest.mark.parametrize(
+    ("damage", "kind", "records", "status"),
+    [
+        (lambda: change(SECOND, 12), "damaged_bytes", 1, 4),
+        (lambda: zero_block(SECOND), "damaged_bytes", 5, 5),
+        (SECOND.unlink, "missing", 10, 4),
+        (lambda: os.truncate(ACTIVE, 5000), "missing", 6, 3),
+    ],
+)
+def test_the_steps_repair_and_let_applications_run(show, damage, kind, records, status):
+    damage()
+    document = verdict_document("log", "fresh")
+    assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
+    assert set(kinds(document)) == {kind}
+    assert figures(document) == {("orders", "recoverable"): ("exact", records)}
+    found, text = show("log --fill-from old --fill-from fresh")
+    assert (found, "applications that retry can keep running" in text) == (status, True)
+    assert "cursus repair --log-dir log --from fresh --from old --archive log-damaged --e" in text
+    assert "inspect-db recover" not in text
+    assert "inspect-db recover log" in show("log --fill-from fresh --all")[1]
+
+
+def test_a_changed_record_stays_among_the_differences(show):
+    position = change(SECOND, 12)
+    (difference,) = verdict_document("log", "fresh")["differences"]
+    assert difference == {
+        **{"topic": "orders", "partition": 0, "offset": 12, "position": position},
+        **{"path": str(SECOND.relative_to("log")), "copy": os.path.abspath("fresh")},
+        **{"replaced": True, "reason": None},
+    }
+    assert "The repair takes the backup's record." in show("log --fill-from fresh")[1]
+
+
+@pytest.mark.slow
+def test_beside_a_running_broker_no_second_verdict_is_needed():
+    with open_storage():
+        zero_block(SECOND)
+        document = verdict_document("log", "fresh")
+    assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
+
+
+def test_a_backup_without_every_damaged_record_leads_to_a_recovery():
+    zero_block(SECOND)
+    assert "inspect-db recover" in list_programs(verdict_document("log", "old"))
+
+
+def test_a_backup_with_records_that_the_checksums_lack_leads_to_a_recovery():
+    os.truncate(ACTIVE, 5000)
+    os.truncate(ACTIVE.with_suffix(".crc"), 7 * 12)
+    document = verdict_document("log", "fresh")
+    assert "inspect-db recover" in list_programs(document)
+    assert figures(document)["orders", "recoverable"] == ("exact", 6)
+
+
+def test_a_group_that_has_passed_the_damage_gets_a_figure_and_a_warning(show):
+    with open_storage() as storage:
+        storage.commit_offsets("billing", "orders", {0: 25})
+    os.truncate(SECOND, 0)
+    assert figures(verdict_document("log", "fresh"))["billing", "never_read"] == ("at_most", 10)
+    assert '"billing" (offsets 10 to 19 of orders/0)' in show("log --fill-from fresh")[1]
+
+
+def test_after_a_kill_a_repaired_end_is_not_called_whole(show):
+    Path("log/orders/partition_0.hwm").write_text("22\n")
+    os.truncate(ACTIVE, 5000)
+    document = verdict_document("log", "fresh")
+    assert figures(document)["orders", "possibly_missing"] == ("unknown", None)
+    assert "the last records of orders/0 may be lost" in show("log --fill-from fresh")[1]
+
+
+def test_an_archive_must_be_unpacked_first(show):
+    shutil.make_archive("fresh", "gztar", "fresh")
+    zero_block(SECOND)
+    text = show("log --fill-from old --fill-from fresh.tar.gz")[1]
+    assert "Unpack fresh.tar.gz, which allows a repair that keeps all offsets." in text
+    assert "cursus repair" not in text
+    assert "Unpack" not in show("log --fill-from fresh --fill-from fresh.tar.gz")[1]
+
+
+@pytest.mark.parametrize(
+    ("more_damage", "may_help"),
+    [
+        (lambda: None, True),
+        (SECOND.with_suffix(".crc").unlink, False),
+        (lambda: overwrite(SECOND.with_suffix(".crc"), 0, bytes(100)), False),
+        (Path("log", layout.MANIFEST).unlink, False),
+    ],
+)
+def test_without_backups_a_repair_is_mentioned_only_if_it_may_help(show, more_damage, may_help):
+    zero_block(SECOND)
+    more_damage()
+    assert ("may allow a repair" in show("log")[1]) == may_help
+
+
+def test_the_verdict_points_to_the_series_but_does_not_read_it(show):
+    zero_block(SECOND)
+    Path("cursus.yaml").write_text("backup_series_dir: series\n")
+    os.mkdir("series")
+    os.rename("fresh", "series/2030-01-01T030000Z")
+    text = show("log --config cursus.yaml")[1]
+    assert "run `cursus repair --log-dir log --config cursus.yaml`" in text
+    assert "recoverable" not in text
+
+
+def test_a_damaged_backup_gets_no_repair_step():
+    zero_block(Path("old", FIRST.relative_to("log")))
+    assert "cursus repair" not in list_programs(verdict_document("old", "fresh"))
+
+
+@pytest.mark.slow
+def test_a_rename_is_undone_before_the_repair():
+    before = read_bytes("log")
+    zero_block(SECOND)
+    FIRST.rename(f"{FIRST}.bak")
+    document = verdict_document("log", "fresh")
+    assert figures(document) == {("orders", "recoverable"): ("exact", 15)}
+    follow(document)
+    assert read_bytes("log") == before
+
+
+@pytest.mark.slow
+def test_a_gap_that_no_backup_can_close_is_left_to_the_operator():
+    with open_storage() as storage:
+        storage.partition("orders", 0).roll()
+        send(storage, [30])
+    before = FIRST.read_bytes()
+    change(FIRST, 3)
+    ACTIVE.unlink()
+    document = verdict_document("log", "old")
+    assert figures(document)["orders", "destroyed"] == ("exact", 10)
+    assert "Stop the applications" in document["way_out"][0]["text"]
+    assert any("Decide whether to keep the gap" in it["text"] for it in document["way_out"])
+    follow(document)
+    assert FIRST.read_bytes() == before

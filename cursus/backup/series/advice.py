@@ -14,6 +14,7 @@ from cursus.backup.series.folder import SeriesFolder
 from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
 from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.live_copy import find_copy_in_series
 from cursus.formats.recovery.series_names import Grade, Member, format_time
 
 
@@ -40,7 +41,9 @@ class Adviser:
     ) -> Iterator[str]:
         """Yield the verdicts to run after a suspect backup, and how the failures end."""
         sources = decisions.choose_sources(earlier, self.references)
-        yield from self._format_commands(self.folder.locate(sources)).select(
+        # Only the live copy has the originals of the records since the last night.
+        live_copy = find_copy_in_series(self.folder.path)
+        yield from self._format_commands(self.folder.locate(sources), live_copy).select(
             lacks_records=lacks_records or any(check.lacks_records for check in results),
             has_changes=any(check.changed for check in results),
         )
@@ -72,7 +75,9 @@ class Adviser:
             return None
         return checks.count_restorable(self.settings, self.folder.locate(members))
 
-    def _format_commands(self, sources: Sequence[Path]) -> report.Commands:
+    def _format_commands(
+        self, sources: Sequence[Path], live_copy: Path | None = None
+    ) -> report.Commands:
         """Format the verdicts to run, for backups that have these paths by then."""
         log_dir, config = self.request.log_dir, self.request.config_file
         # The inspector ignores variables, and a repair shell does not have the broker's.
@@ -80,7 +85,8 @@ class Adviser:
             config = str(self.folder.write_settings(self.settings))
         names = {item.name for item in self.references}
         references = [path for path in sources if path.name in names] or sources[:1]
+        newest = [live_copy] if live_copy else []
         return report.Commands(
-            report.format_verdict_command(log_dir, config, sources),
-            report.format_verdict_command(log_dir, config, references),
+            report.format_verdict_command(log_dir, config, [*sources, *newest]),
+            report.format_verdict_command(log_dir, config, [*references, *newest]),
         )

@@ -13,23 +13,27 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from cursus import layout
-from cursus.backup.series.decisions import Check, Outcome, Restorable
+from cursus.backup.series.decisions import Check, Outcome, Restorable, collect_gaps
 from cursus.backup.staging import Backup
 from cursus.evidence import confirm
 from cursus.evidence.checksums import find_first_mismatch
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.repair.lost_records import ScannedLogs
+from cursus.evidence.repair.originals import RepairedLog
+from cursus.evidence.repair.plan import check_repair, find_originals
 from cursus.findings import Finding
 from cursus.formats.timestamps import from_unix_ns
 from cursus.host.processes import start_child
 from cursus.replay.changed_records import RECORD_CHANGED
-from cursus.replay.losses import find_signs_of_loss, select_claims
+from cursus.replay.losses import select_damage
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdict_text import format_location
@@ -99,6 +103,51 @@ def _interpret_validation(problem: Document | None) -> Check:
     return Check(Outcome.DAMAGE, (text,), is_keepable=problem["codes"] == [RECORD_CHANGED])
 
 
+def is_repaired(
+    settings: Mapping[str, Any],
+    suspect: Path,
+    new: Backup,
+    references: Sequence[Path],
+    accepted: Collection[OffsetGap],
+) -> bool:
+    """Is all damage of a ``suspect`` backup repaired in the ``new`` one, which has passed?
+
+    If compaction has removed a repaired record since, one of the ``references`` must have it. Their
+    comparison with the new backup has then shown that no key is lost.
+    """
+    config, now = StartupConfig.from_settings(settings), from_unix_ns(time.time_ns())
+    try:
+        with ExitStack() as stack:
+            old, *copies = (
+                stack.enter_context(LogDirectory.at(str(it)))
+                for it in (suspect, new.path, *references)
+            )
+            originals = find_originals(old, ScannedLogs.read(old), copies)
+            if not originals.logs or not all(_is_kept(it, copies[0]) for it in originals.logs):
+                return False
+            repair = check_repair(old, originals, config, now)
+    except (LogDirectoryError, OSError):
+        return False
+    gaps = Check(Outcome.PASSED, gaps=tuple(separate_gaps(repair.plan)[1]))
+    if repair.damage or collect_gaps([gaps], accepted):
+        return False
+    # A restore of an older backup has the originals too, but not the records that followed it.
+    comparison, _ = check_backup(settings, new, [suspect])
+    return comparison.outcome is Outcome.PASSED and not comparison.removed_topics
+
+
+def _is_kept(log: RepairedLog, new: LogDirectory) -> bool:
+    """Has ``new`` the originals, unless compaction has removed them? Retention proves no repair."""
+    if all(item.copy is new for item in log.ranges):
+        return True
+    topic, partition = log.key
+    return any(
+        (it.kind, it.partition) == (layout.FileKind.COMPACTION_MARKER, partition)
+        and (it.base or 0) <= log.ranges[0].first
+        for it in new.children(topic)
+    )
+
+
 def check_log_directory(log_dir: str, settings: Mapping[str, Any]) -> Check:
     """Look for damage that the new backup lacks: it is newer, or in what a backup leaves out.
 
@@ -111,10 +160,7 @@ def check_log_directory(log_dir: str, settings: Mapping[str, Any]) -> Check:
             plan, gaps = separate_gaps(whole)
     except (LogDirectoryError, OSError) as error:
         return Check(Outcome.NO_RESULT, (f"The log directory could not be checked: {error}",))
-    # A repair without a sign of loss is left from a crash, which the validation reports.
-    signs = find_signs_of_loss(plan.findings)
-    damage = [it for it in select_claims(plan.findings) if it.effect != "repairs" or it in signs]
-    if damage:
+    if damage := select_damage(plan.findings):  # the validation reports what a crash has left
         return Check(Outcome.DAMAGE, _quote_findings(damage), tuple(gaps), lacks_records=True)
     unknown = (it for it in plan.findings if it.effect == "unknown")
     if unreadable := [it for it in unknown if it.code != confirm.UNCONFIRMED]:

@@ -70,7 +70,8 @@ class SeriesState(msgspec.Struct, frozen=True):
     last_good: tuple[str, ...] = ()
     #: A change of series that is decided, but not yet finished.
     unfinished: _Change | None = None
-    #: The suspect backups that do not make later ones suspect (``decisions.is_keepable``).
+    #: The suspect backups that do not make later ones suspect: see ``decisions.is_keepable`` and
+    #: ``checks.is_repaired``.
     keepable: tuple[str, ...] = ()
     #: The broker's retention by the name of each good backup.
     retention: dict[str, Limits] = msgspec.field(default_factory=dict)

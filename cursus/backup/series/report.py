@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.request import Request
-from cursus.console.name_lists import format_names
+from cursus.console.name_lists import format_names, join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.recovery.series_names import Grade, Member
@@ -89,6 +89,11 @@ def format_damage(before: Member, after: Member, change: str) -> Iterator[str]:
     yield f"- {change}."
 
 
+def format_repaired(suspects: Sequence[Member]) -> str:
+    """Say why these suspect backups no longer fail the series."""
+    return f"The damage in {join_first([item.name for item in suspects])} is repaired."
+
+
 def format_removal(topics: Sequence[str]) -> str:
     """Name the topics whose records only older backups have."""
     return f"Deleted or truncated since the last good backup: {format_names(topics)}."
@@ -148,7 +153,11 @@ def format_way_to_new_series(request: Request) -> Iterator[str]:
         yield "A new series cannot accept this damage. Follow those steps, and then try again."
     else:
         command = request.format_new_series_command()
-        yield f"Every run fails until you have followed those steps, and then run: {command}"
+        yield (
+            "Every run fails until you have followed those steps. If they use `cursus repair`, "
+            "run the backup again right after them."
+        )
+        yield f"After any other steps, or if that run fails too, run: {command}"
 
 
 def format_refused_series(new: Member, checks: Sequence[Check]) -> Iterator[str]:

@@ -1,0 +1,81 @@
+"""A series goes on after `cursus repair`, but not after a restore that only looks like one."""
+
+import os
+from pathlib import Path
+
+import pytest
+from support.broker_process import BrokerProcess
+from support.repairs import ACTIVE, SECOND, change, here, made, open_storage, repair, send
+
+from backup.series.nights import Nights
+from cursus.backup.live.update import LiveCopy
+from cursus.backup.replace import replacement
+from cursus.backup.series import checks
+from inspect_db.incident.series_check import compute_verdict
+
+__all__ = ["here", "made"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def nights(here, monkeypatch):
+    """The first night is good."""
+    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    nights = Nights(here)
+    nights.log_dir = here / "log"
+    assert nights.run() == "good"
+    return nights
+
+
+def send_more(*numbers):
+    with open_storage() as storage:
+        send(storage, numbers)
+
+
+@pytest.mark.parametrize("damage", [lambda: change(SECOND, 12), lambda: os.truncate(SECOND, 0)])
+def test_the_night_after_the_printed_repair_is_good(nights, damage):
+    damage()
+    assert [nights.run(), nights.run()] == ["suspect", "suspect"]
+    nights.repair()
+    send_more(30)
+    assert nights.run() == "good", nights.output
+    assert "The damage in 2.suspect, 3.suspect is repaired." in nights.output
+    assert [nights.run(), nights.run()] == ["good", "good"]
+    assert nights.names() == "5 6"
+
+
+def test_a_restore_of_the_last_good_backup_is_no_repair(nights):
+    """Only the suspect backup has the order of the second day."""
+    send_more(30)
+    change(SECOND, 12)
+    assert nights.run() == "suspect"
+    with replacement("log", "backups/2030-01-01T030000Z", "archive") as checked:
+        checked.execute()
+    assert [nights.run() for _ in range(3)] == ["suspect"] * 3
+    assert "2.suspect" in nights.names()
+
+
+def test_a_repair_in_part_leaves_the_series_failing(nights):
+    with open_storage() as storage:
+        storage.partition("orders", 0).roll()
+        send(storage, [30])
+        storage.partition("orders", 0).roll()
+        send(storage, [31])
+    change(SECOND, 12)
+    os.truncate(ACTIVE.with_name(ACTIVE.name.replace("20.", "30.")), 0)
+    assert nights.run() == "suspect"
+    assert repair("--log-dir log --from backups --archive archive --execute")[0] == 3
+    assert nights.run() == "suspect"
+
+
+def test_the_advice_passes_the_live_copy_which_alone_has_the_original(nights):
+    send_more(30)
+    Path("backups/live").mkdir()
+    with BrokerProcess(nights.log_dir):
+        LiveCopy("log", "backups/live").update()
+    before = ACTIVE.read_bytes()
+    change(ACTIVE, 30)
+    assert nights.run() == "suspect"
+    nights.repair()
+    assert (ACTIVE.read_bytes(), nights.run()) == (before, "good")

@@ -40,6 +40,7 @@ GROUPS: Final = (
     "older",
     "damaged",
     "recovery",
+    "repair",
     "history",
     "aged",
     "cases",

@@ -48,10 +48,13 @@ _GIVEN: Final = {
 class Command:
     """Runs a command, and measures the times and the peak memory of all its processes."""
 
-    def __init__(self, *words: str, code: int = 0, program: str = "inspect_db") -> None:
+    def __init__(
+        self, *words: str, code: int = 0, program: str = "inspect_db", python: str = sys.executable
+    ) -> None:
         start, before = time.perf_counter(), sum(os.times()[2:4])
         self.child = subprocess.Popen(
-            [sys.executable, "-m", program, *words],
+            # An earlier release must not import this one from the working directory.
+            [python, *(["-P"] if python != sys.executable else []), "-m", program, *words],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,

@@ -43,6 +43,11 @@ async def _records(client: Client, count: int) -> None:
     await _put(client, ["orders"], 4, count)
 
 
+async def _segment(client: Client, count: int) -> None:
+    """One topic with one partition."""
+    await _put(client, ["clicks"], 1, count)
+
+
 async def _partitions(client: Client, count: int) -> None:
     """A topic of ten partitions for every 10,000 records."""
     await _put(client, [f"orders-{n:03}" for n in range(max(count // 10_000, 2))], 10, count)
@@ -86,6 +91,7 @@ async def _transactions(client: Client, count: int) -> None:
 
 KINDS: Final[dict[str, Callable[[Client, int], Awaitable[None]]]] = {
     "records": _records,
+    "segment": _segment,
     "events": _events,
     "snapshots": _snapshots,
     "partitions": _partitions,
@@ -106,9 +112,9 @@ def write(log_dir: Path, kind: str, count: int) -> float:
         return time.perf_counter() - start
 
 
-def zero_a_sector(log_dir: Path) -> None:
-    """Damage the middle of the largest segment."""
-    victim = max(sorted(log_dir.glob("[!_]*/*.log")), key=lambda path: path.stat().st_size)
+def zero_a_sector(log_dir: Path, topics: str = "[!_]*") -> None:
+    """Damage the middle of the largest segment of the topics that match a pattern."""
+    victim = max(sorted(log_dir.glob(f"{topics}/*.log")), key=lambda path: path.stat().st_size)
     with victim.open("r+b") as log:
         log.seek(victim.stat().st_size // 2 // SECTOR * SECTOR)
         log.write(bytes(SECTOR))

@@ -17,7 +17,7 @@ RECORDS = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segment
 #: These groups start many processes, even with little data.
 WHOLE_COMMANDS = {
     *("index", "pages", "crowd", "verdict", "older", "damaged", "history", "bad_day", "fleet"),
-    *("recovery", "search", "aged", "backup", "checksums", "build"),
+    *("recovery", "repair", "search", "aged", "backup", "checksums", "build"),
 }
 
 

@@ -15,6 +15,8 @@ from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
 from cursus.cli.output import discard_stdout, print_message, print_sentences
 from cursus.console.progress_line import show_on_terminal
+from cursus.evidence.fs.bad_blocks import BadBlockError
+from cursus.evidence.fs.identity import is_inside
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import Config, ConfigError
 
@@ -93,7 +95,7 @@ def replace(
                 job.execute()
     except ReplaceError as error:
         print_message(f"error: {error}")
-        _print_how_to_continue(started_job)
+        _print_how_to_continue(started_job, error.__cause__)
         sys.exit(_FAILED)
     except KeyboardInterrupt:
         _print_how_to_continue(started_job)
@@ -142,7 +144,9 @@ def _print_plan(plan: Iterable[str]) -> None:
         raise ReplaceError(f"cannot print the plan: {error.strerror}") from None
 
 
-def _print_how_to_continue(started_job: Replacement | None) -> None:
+def _print_how_to_continue(
+    started_job: Replacement | None, cause: BaseException | None = None
+) -> None:
     """After an error or Ctrl-C, say what has changed and how to continue."""
     if started_job is None:
         print_message("Nothing was changed.")
@@ -152,5 +156,10 @@ def _print_how_to_continue(started_job: Replacement | None) -> None:
         )
         paths = started_job.paths
         click.echo(f"  {paths.format_command(paths.log_dir, started_job.config_file)}", err=True)
+    elif isinstance(cause, BadBlockError) and is_inside(cause.filename, started_job.paths.log_dir):
+        print_message(
+            "No data is lost, but the old files cannot be copied. Keep their disk as the archive, "
+            f"mount a new, empty one at {started_job.paths.log_dir}, and run the command again."
+        )
     else:
         print_message("No data is lost. Run the command again to finish the job.")

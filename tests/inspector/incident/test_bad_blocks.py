@@ -115,3 +115,15 @@ def test_a_command_that_copies_names_the_cause(monkeypatch, words):
     assert FIRST.name in said
     assert "in the block at byte 4096. The disk is failing, and must be replaced" in said
     assert "`ddrescue`" in said
+
+
+def test_a_replacement_that_cannot_archive_the_block_goes_on_with_a_new_disk(monkeypatch):
+    monkeypatch.setattr(trees, "can_rename", lambda *_: False)
+    BadDisk(monkeypatch, FIRST, 4096)
+    assert "first mount a new, empty disk" in verdict_document("log")["way_out"][2]["text"]
+    words = ["replace", "--log-dir", "log", "--with", "fresh", "--archive", "archive", "--execute"]
+    assert "mount a new, empty one at" in " ".join(CliRunner().invoke(main, words).output.split())
+    Path("log").rename("old disk")
+    Path("log").mkdir()
+    assert CliRunner().invoke(main, words).exit_code == 0
+    assert verdict_document("log", "fresh")["verdict"] == "starts_clean"

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import eq
+from pathlib import Path
 from typing import Final
 
 from cursus import layout
@@ -18,6 +19,8 @@ from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.bad_blocks import read_with_zeros
+from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.live_copy import find_copy_in_series, name_current_backup
 from cursus.evidence.repair.lost_records import ScannedLogs, has_checked_damage, list_suspects
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS, Repair, check_repair, find_originals
@@ -32,7 +35,7 @@ from cursus.replay.suspects import StoragePart, find_involved_parts, have_common
 from cursus.replay.unmatched_segments import select_unmatched_segments
 from inspect_db.bootstrap.steps import find_unused_paths
 from inspect_db.check.assessment import Impact, Incident, Kind, Offer
-from inspect_db.check.renames import Rename
+from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
 from inspect_db.check.steps import PlannedStep
 from inspect_db.incident import causes, impact, output_folder, way_out
 from inspect_db.incident.losses import UNKNOWN, Count
@@ -89,7 +92,7 @@ def ask_to_unpack(repair: Repair, backups: Sequence[Backup]) -> PlannedStep | No
     )
 
 
-def may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) -> bool:
+def _may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) -> bool:
     """Is all damage in partitions whose logs have lost records with checksums?"""
     scanned = ScannedLogs.of(plan)
     if not context.may_repair or plan.topics.undeclared:
@@ -107,14 +110,29 @@ def may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) -> 
     )
 
 
-def suggest_copy(context: CommandContext) -> PlannedStep:
-    """Return the search for a backup, if the user has passed none and :func:`may_a_copy_help`."""
-    action = "Look for a backup, which may allow a repair that keeps all offsets."
-    search = replace(way_out.SUGGEST_BACKUP, action=action)
-    if not (context.config and context.settings.get("backup_series_dir")):
-        return search
-    options = f"--log-dir {quote(context.log_dir)} --config {quote(context.config)}"
-    return search.with_notes("after", f"To search your series, run `cursus repair {options}`.")
+def suggest_copies(evidence: Evidence, plan: Plan, context: CommandContext) -> PlannedStep | None:
+    """Return the search for copies that the user has not passed, if one may allow a repair."""
+    series = context.settings.get("backup_series_dir") if context.config else None
+    if context.fill_from and (not series or _has_passed_series(series, context)):
+        return None
+    if not _may_a_copy_help(evidence, plan, context):
+        return None
+    if not series:
+        action = "Look for a backup, which may allow a repair that keeps all offsets."
+        return replace(way_out.SUGGEST_BACKUP, action=action)
+    options = f"--log-dir {quote(context.log_dir)} --config {quote(context.config or '')}"
+    action = "See whether your nightly backups or live copy allow a repair that keeps all offsets."
+    return PlannedStep("search", action).with_notes(
+        "after", f"Run `cursus repair {options}`, and follow its advice instead of these steps."
+    )
+
+
+def _has_passed_series(series: str, context: CommandContext) -> bool:
+    """Has the user passed the live copy, or if there is none, a nightly backup?"""
+    passed = [name_current_backup(os.path.realpath(it)) for it in context.backup_paths]
+    if live_copy := find_copy_in_series(Path(series)):
+        return name_current_backup(os.path.realpath(live_copy)) in passed
+    return any(is_inside(it, series) for it in passed)
 
 
 # -- the assessment ----------------------------------------------------------------------
@@ -188,14 +206,14 @@ def list_differences(evidence: Evidence, plan: Plan, repair: Repair) -> Iterator
                     yield Difference(*log.key, offset, path, first, copy.log_dir, True, None)
 
 
-def build_step(
+def build_steps(
     plan: Plan,
     repair: Repair,
     passed: Sequence[PassedRange],
     backups: Sequence[Backup],
     context: CommandContext,
-) -> PlannedStep:
-    """Return the step that runs the command. Raises :class:`output_folder.NoOutputDirectory`."""
+) -> list[PlannedStep]:
+    """Return the steps that make the repair. Raises :class:`output_folder.NoOutputDirectory`."""
     log_dir = os.path.realpath(context.log_dir)
     size = sum(it.entry.size for it in repair.originals.logs if it.had_file)
     # Beside the log directory, the archive usually needs only hard links.
@@ -217,13 +235,29 @@ def build_step(
             f"The broker was not stopped cleanly, so the last records of {join_first(unproven)} "
             "may be lost without a trace. Ask the producers what they sent last."
         )
-    return PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(
+    step = PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(
         "after",
         "All offsets stay as they are.",
         doubt,
         *warn_of_passed_records(passed),
         AFTER_BAD_BLOCKS if ScannedLogs.of(plan).has_bad_blocks else "",
     )
+    return [step, *_archive_rotated_files(repair, archive, context)]
+
+
+def _archive_rotated_files(
+    repair: Repair, archive: str, context: CommandContext
+) -> Iterator[PlannedStep]:
+    """Move what logrotate has left of the repaired logs. ``cursus replace`` would reject it."""
+    logs = tuple(it.entry.path for it in repair.originals.logs)
+    unknown = (it for it in repair.view.entries if it.kind in UNRECOGNISED_KINDS)
+    commands = []
+    for path in (it.path for it in unknown if it.path.startswith(logs)):
+        folder = quote(os.path.join(archive, os.path.dirname(path)))
+        commands.append(f"mkdir -p {folder} && mv -bt {folder} {context.quote_path(path)}")
+    if commands:
+        action = "Move the rotated files to the archive, and keep logrotate away from the logs."
+        yield PlannedStep("repair", action, " && ".join(commands))
 
 
 def offer_recovery(evidence: Evidence, context: CommandContext) -> Offer:

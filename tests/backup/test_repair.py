@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.broker_process import BrokerProcess
 from support.repairs import (
     ACTIVE,
     FIRST,
@@ -33,6 +34,7 @@ from cursus.backup import trees
 from cursus.backup.editing import EditError
 from cursus.backup.repair.run import Request, run_repair
 from cursus.backup.staging import back_up
+from cursus.client.sync import Client, Producer
 from cursus.formats.crc32c import crc32c
 from cursus.formats.record import Record
 from cursus.host.room import DiskSpace
@@ -142,6 +144,8 @@ def test_the_configuration_names_the_directory_and_the_series():
     assert status == 0
     assert "offsets 13 to 14, from series/2030-01-02T030000Z.suspect" in said
     assert "offsets 15 to 17, from series/2030-01-01T030000Z" in said
+    words = "--config cursus.yaml --from series/2030-01-02T030000Z.suspect"
+    assert_refused("To search your series too, first add: --from series", words)
 
 
 # -- what stays missing ------------------------------------------------------------------
@@ -254,6 +258,21 @@ def test_a_wrong_path_is_refused(words, text):
 )
 def test_a_missing_option_is_named(words, text):
     assert_refused(text, words, status=2)
+
+
+def test_the_preview_rejects_an_archive_that_cannot_be_written(monkeypatch):
+    monkeypatch.setattr("cursus.backup.repair.run.can_write_in", lambda _: False)  # root always can
+    assert_refused("Choose another --archive", f"{PREVIEW} --archive archive")
+
+
+@pytest.mark.slow
+def test_the_preview_does_not_ask_for_a_stop_that_could_destroy_a_deleted_file():
+    with BrokerProcess(Path("log").resolve()) as broker, Client(broker.address) as client:
+        with Producer(client) as producer:
+            producer.send("orders", "keeps the log open")
+        ACTIVE.unlink()
+        status, said = repair(PREVIEW)
+    assert (status, "Do not stop it yet" in said) == (1, True), said
 
 
 def test_the_free_space_is_checked_first(monkeypatch):

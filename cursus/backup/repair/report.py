@@ -10,6 +10,7 @@ from cursus.backup.repair.run import Request, Result
 from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
+from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS
@@ -38,6 +39,9 @@ def format_refusal(request: Request, result: Result) -> Iterator[str]:
             searched = format_quantity(len(result.copies), "copy", "copies")
             yield f"These records are in no copy ({searched} searched):"
             yield from _list_rows(without_copy)
+            series = request.settings.get("backup_series_dir")
+            if series and not any(is_inside(series, it) for it in request.sources):
+                yield f"To search your series too, first add: --from {quote(series)}"
         else:
             yield "A repair cures only records that have checksums, and no other files than logs."
     verdict = _format_verdict(request, result)
@@ -109,6 +113,7 @@ def _format_next_step(request: Request, result: Result) -> str:
 
 
 def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:
+    ranges = sorted(ranges, key=lambda it: (it.key, it.first))
     for item in ranges[:_MAX_ROWS]:
         origin = f", from {item.copy.log_dir}" if item.copy else ""
         offsets = format_range("offset", item.first, item.last)

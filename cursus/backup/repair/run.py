@@ -19,6 +19,7 @@ from cursus.evidence import confirm
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import find_side, name_current_backup
 from cursus.evidence.repair.lost_records import ScannedLogs
@@ -26,6 +27,7 @@ from cursus.evidence.repair.passed_records import find_passed_records
 from cursus.evidence.repair.plan import Repair, check_repair, find_originals
 from cursus.formats.recovery.salvage_report import PassedRange
 from cursus.formats.timestamps import from_unix_ns
+from cursus.host.access import can_write_in
 from cursus.host.room import DiskSpace
 from cursus.replay.startup_config import StartupConfig
 from cursus.storage.disk.durable import Durable
@@ -70,6 +72,11 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
     archive = None if request.archive is None else _check_archive(request.archive, log_dir, paths)
     if any(is_inside(path, log_dir) for path in paths):
         raise EditError("the originals must come from a copy outside the log directory")
+    if list_deleted_files(log_dir):
+        raise EditError(
+            "the running broker still has files open that another program has deleted. Do not "
+            "stop it yet, but follow the steps of `inspect-db verdict`"
+        )
     config, now = StartupConfig.from_settings(request.settings), from_unix_ns(time.time_ns())
     unreadable: list[str] = []
     with ExitStack() as stack:
@@ -137,6 +144,8 @@ def _check_archive(archive: str, log_dir: str, copies: Sequence[str]) -> str:
         raise EditError(f'the archive "{archive}" is not a directory')
     if not os.path.isdir(parent := os.path.dirname(path)):
         raise EditError(f"the archive cannot be created, because {parent} is not a directory")
+    if not can_write_in(folder := path if os.path.isdir(path) else parent):
+        raise EditError(f"this account cannot write in {folder}. Choose another --archive")
     # An update replaces a whole side of a live copy.
     taken = (side.parent if (side := find_side(os.path.realpath(it))) else it for it in copies)
     if any(is_inside(path, it) for it in (log_dir, *taken)) or any(

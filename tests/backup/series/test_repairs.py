@@ -5,12 +5,23 @@ from pathlib import Path
 
 import pytest
 from support.broker_process import BrokerProcess
-from support.repairs import ACTIVE, SECOND, change, here, made, open_storage, repair, send
+from support.repairs import (
+    ACTIVE,
+    SECOND,
+    change,
+    here,
+    made,
+    open_storage,
+    overwrite,
+    repair,
+    send,
+)
 
 from backup.series.nights import Nights
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
+from inspect_db.cli.program import run
 from inspect_db.incident.series_check import compute_verdict
 
 __all__ = ["here", "made"]  # fixtures
@@ -79,3 +90,31 @@ def test_the_advice_passes_the_live_copy_which_alone_has_the_original(nights):
     assert nights.run() == "suspect"
     nights.repair()
     assert (ACTIVE.read_bytes(), nights.run()) == (before, "good")
+
+
+def test_the_series_goes_on_after_the_repair_of_a_deleted_log(nights):
+    with BrokerProcess(nights.log_dir):
+        SECOND.unlink()
+        assert nights.run() == "suspect"
+    nights.repair()
+    assert nights.run() == "good", nights.output
+
+
+def test_the_history_from_backups_goes_on_after_a_repair(nights, capsys):
+    """Only the first backup has the commit that compaction removes later."""
+    offsets_log = max(Path("log/__consumer_offsets").glob("*.log"), key=os.path.getsize)
+    overwrite(offsets_log, offsets_log.stat().st_size // 2, bytes(8))
+    assert nights.run() == "suspect"
+    nights.repair()
+    with open_storage() as storage:
+        storage.commit_offsets("billing", "orders", {0: 9})
+        for (topic, number), log in storage.partitions.items():
+            if topic == "__consumer_offsets":
+                log.roll()
+                storage.compact(topic, number)
+    assert nights.run() == "good", nights.output
+    assert run(["build", "log", "-o", "log.db", "--history", "backups"]) == 0
+    capsys.readouterr()
+    sql = "select committed_offset, backup is null from offset_revisions order by revision"
+    run(["query", "log.db", "--sql", sql, "--csv"])
+    assert capsys.readouterr().out.split()[-2:] == ["8,0", "9,1"]

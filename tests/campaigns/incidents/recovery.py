@@ -159,7 +159,7 @@ class Operator:
                     # The broker is idle, so this copy is from one moment.
                     results[False] = self.work / "without"
                     self._copy_idle(results[False])
-                if step["command"].startswith("cursus repair"):
+                if step["command"].startswith("cursus repair") and not self.has_repaired:
                     self.has_repaired, self.victim = True, self.victim and "cursus repair"
                     self.delay /= 100  # it is that much quicker
                 if self.victim and step["command"].startswith(self.victim):

@@ -78,7 +78,9 @@ def test_beside_a_running_broker_no_second_verdict_is_needed():
     with open_storage():
         zero_block(SECOND)
         document = verdict_document("log", "fresh")
+        first_without_backup = verdict_document("log")["way_out"][0]
     assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
+    assert first_without_backup["text"].startswith("Look for a backup, which may allow a repair")
 
 
 def test_a_backup_without_every_damaged_record_leads_to_a_recovery():
@@ -140,8 +142,12 @@ def test_the_verdict_points_to_the_series_but_does_not_read_it(show):
     os.mkdir("series")
     os.rename("fresh", "series/2030-01-01T030000Z")
     text = show("log --config cursus.yaml")[1]
-    assert "run `cursus repair --log-dir log --config cursus.yaml`" in text
+    assert "Run `cursus repair --log-dir log --config cursus.yaml`" in text
     assert "recoverable" not in text
+    assert "`cursus repair" in show("log --config cursus.yaml --fill-from old")[1]
+    os.rename("old", "series/2029-12-31T030000Z")
+    words = "log --config cursus.yaml --fill-from series/2029-12-31T030000Z"
+    assert "`cursus repair" not in show(words)[1]
 
 
 def test_a_damaged_backup_gets_no_repair_step():
@@ -174,3 +180,14 @@ def test_a_gap_that_no_backup_can_close_is_left_to_the_operator():
     assert any("Decide whether to keep the gap" in it["text"] for it in document["way_out"])
     follow(document)
     assert FIRST.read_bytes() == before
+
+
+@pytest.mark.slow
+def test_a_rotated_file_goes_to_the_archive_too():
+    before = read_bytes("log")
+    rotated = ACTIVE.read_bytes()[:5000]
+    Path(f"{ACTIVE}.1").write_bytes(rotated)
+    overwrite(ACTIVE, 0, bytes(5000))  # the broker has gone on writing at its old position
+    follow(verdict_document("log", "fresh"))
+    assert read_bytes("log") == before
+    assert Path("log-damaged/orders", f"{ACTIVE.name}.1").read_bytes() == rotated

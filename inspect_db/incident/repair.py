@@ -36,6 +36,7 @@ from cursus.replay.unmatched_segments import select_unmatched_segments
 from inspect_db.bootstrap.steps import find_unused_paths
 from inspect_db.check.assessment import Impact, Incident, Kind, Offer
 from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
+from inspect_db.check.scrub_result import Scrub
 from inspect_db.check.steps import PlannedStep
 from inspect_db.incident import causes, impact, output_folder, way_out
 from inspect_db.incident.losses import UNKNOWN, Count
@@ -190,8 +191,22 @@ def compute_impact(
         yield from impact.make_row("never_read", Count.at_most(count), topic=topic, group=group)
 
 
-def list_differences(evidence: Evidence, plan: Plan, repair: Repair) -> Iterator[Difference]:
-    """Yield the changed records that the repair replaces. A scrub of its result has none."""
+def revise_scrub(scrub: Scrub, evidence: Evidence, plan: Plan, repair: Repair) -> Scrub:
+    """Turn the ``scrub`` of the repaired directory into that of the directory as it is."""
+    ranges = [it for log in repair.originals.logs for it in log.ranges]
+    # A backup that has copied the damage differs only from the repaired record.
+    others = (
+        item
+        for item in scrub.differences
+        if not any(
+            it.key == (item.topic, item.partition) and it.first <= item.offset <= it.last
+            for it in ranges
+        )
+    )
+    return replace(scrub, differences=[*_list_replacements(evidence, plan, repair), *others])
+
+
+def _list_replacements(evidence: Evidence, plan: Plan, repair: Repair) -> Iterator[Difference]:
     changed_logs = {it.path for it in ScannedLogs.of(plan).changed}
     for log in (it for it in repair.originals.logs if it.entry.path in changed_logs):
         path = log.entry.path

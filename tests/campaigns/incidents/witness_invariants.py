@@ -169,7 +169,7 @@ def no_healthy_directory_is_called_damaged(scenario, verdict):
 
 
 def the_chosen_records_are_served(witnesses, verdict, operator, counts):
-    """Judge the directory after the recovery steps. A replaced record stays in the salvage."""
+    """Judge the directory after the steps. A salvage or an archive keeps a replaced record."""
     if not witnesses.changes:
         return
     listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
@@ -179,6 +179,7 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
         for path in operator.work.glob("*/replaced/*.jsonl")
         for line in map(json.loads, path.read_text().splitlines())
     }
+    archived = {it for path in operator.work.glob("logs*-damaged") for it in _contents_of(path)}
     for change in witnesses.changes:
         place = _place(change)
         replaced = place in listed and listed[place]["replaced"]
@@ -192,8 +193,8 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
         due = change.good if change.is_checked else due
         if {it for it in versions if _content(it) in found} != {due}:
             yield f"the way out does not serve the {'other' if replaced else 'own'} {place}"
-        if replaced and place not in kept:
-            yield f"the salvage does not keep the replaced record {place}"
+        if replaced and place not in kept and _content(had) not in archived:
+            yield f"no salvage or archive keeps the replaced record {place}"
         if replaced:
             counts["good records replaced" if had == change.good else "records restored"] += 1
         elif place in listed:

@@ -21,6 +21,7 @@ from support.repairs import (
 from support.rides import figures, follow, kinds, verdict_document
 
 from cursus import layout
+from cursus.backup.staging import back_up
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]  # fixtures
@@ -64,7 +65,8 @@ def test_the_steps_repair_and_let_applications_run(show, damage, kind, records, 
 
 def test_a_changed_record_stays_among_the_differences(show):
     position = change(SECOND, 12)
-    (difference,) = verdict_document("log", "fresh")["differences"]
+    back_up("log", "suspect")  # it does not differ from the directory
+    (difference,) = verdict_document("log", "fresh", "suspect")["differences"]
     assert difference == {
         **{"topic": "orders", "partition": 0, "offset": 12, "position": position},
         **{"path": str(SECOND.relative_to("log")), "copy": os.path.abspath("fresh")},

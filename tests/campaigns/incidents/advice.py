@@ -208,6 +208,7 @@ def _check(scenario, operator, counts):
         results[True] = operator.work / "unasked"
         subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
     gains = operator.accept(offers)
+    gains.values |= copy_invariants.read_held_back_events(scenario, operator)
     outcomes = {with_owner: _outcome(scenario, logs) for with_owner, logs in results.items()}
     yield from figure_invariants.the_commands_agree(scenario, verdict, operator, outcomes)
     for with_owner, outcome in outcomes.items():

@@ -4,6 +4,7 @@ A *copy* is a backup that the operator passes to the verdict. An *offer* is an o
 step. Each function yields a message for each violation.
 """
 
+import json
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -68,6 +69,18 @@ def _records(scenario):
     removed = (scenario.ledger if healthy else scenario.days.stops[-1].ledger).removed
     changed = {change.entry for change in scenario.uncopied}  # no copy has their right bytes
     return {entry for copy in scenario.copies for entry in copy.ledger.records} - removed - changed
+
+
+def read_held_back_events(scenario, operator):
+    """Return the events after a changed one without a copy that the recovery's salvage has."""
+    gaps = [change.entry for change in scenario.uncopied if change.entry.version]
+    files = operator.work.glob("*-salvage/*.jsonl") if gaps else ()
+    saved = {json.loads(line)["value"] for it in files for line in it.read_text().splitlines()}
+    return saved & {
+        entry.value
+        for entry in scenario.ledger.records
+        if any(entry[:3] == gap[:3] and entry.version > gap.version for gap in gaps)
+    }
 
 
 def _settings(definition):

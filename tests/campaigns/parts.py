@@ -70,6 +70,12 @@ PARTS = (
         sample="--faults 2 --sample 200 --seed {seed} --jobs 1",
     ),
     Part(
+        "crash/repair",
+        "pytest tests/campaigns/crash/test_repair.py",
+        full="--full-size -n {jobs}",
+        sample="--full-size",  # it draws nothing, and takes seconds
+    ),
+    Part(
         "deployments",
         "campaigns.deployments.campaign",
         full="--seed 1",

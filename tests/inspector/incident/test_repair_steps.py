@@ -152,9 +152,18 @@ def test_the_verdict_points_to_the_series_but_does_not_read_it(show):
     assert "`cursus repair" not in show(words)[1]
 
 
-def test_a_damaged_backup_gets_no_repair_step():
-    zero_block(Path("old", FIRST.relative_to("log")))
-    assert "cursus repair" not in list_programs(verdict_document("old", "fresh"))
+def test_an_archive_of_the_damaged_directory_gets_no_repair_step():
+    zero_block(SECOND)
+    shutil.make_archive("log", "gztar", "log")
+    assert list_programs(verdict_document("log.tar.gz", "fresh")) == []
+
+
+def test_there_is_no_repair_if_only_a_recovery_corrects_an_unchecked_record():
+    change(FIRST, 3)
+    SECOND.with_suffix(".crc").unlink()
+    change(SECOND, 12)
+    programs = list_programs(verdict_document("log", "fresh"))
+    assert ("cursus repair" in programs, "inspect-db recover" in programs) == (False, True)
 
 
 @pytest.mark.slow

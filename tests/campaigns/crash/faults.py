@@ -44,6 +44,7 @@ from campaigns.crash.operations import (
     Commit,
     Create,
     Delete,
+    DropTail,
     FinishTransaction,
     Operation,
     Publish,
@@ -410,6 +411,11 @@ def run(
         if not done and isinstance(operation, Delete | Truncate):
             # These must remove every file, or a later record could meet an old checksum.
             disk.failed_paths.append(operation.name)
+        if not done and isinstance(operation, DropTail):
+            # So must this, for the segments that it removes whole.
+            bases = (int(it[-24:-4]) for it in disk.failed_paths if it.endswith(".crc"))
+            if any(base >= operation.offset for base in bases):
+                disk.failed_paths.append(operation.topic)
         if not done and [*map(is_checksum_file, disk.failed_paths)] == [True]:
             violation = violation or "a checksum file has failed the request"
         if violation is None and not done and fault is not None and fault.again:

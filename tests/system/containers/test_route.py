@@ -104,7 +104,7 @@ def shop(shell, *calls):
 
 
 def follow(site, backup, *, by_verdict):
-    """Return the output of the recovery."""
+    """Repair a changed record, and then recover from unchecked damage. Return that output."""
     data, backups = site.host.volumes.values()
     (night,) = (command + site.options for command in backup)
     with site.broker() as shell:
@@ -117,18 +117,26 @@ def follow(site, backup, *, by_verdict):
     with site.broker() as shell:
         failure = shell.run(night, 1)
     assert "has changed since" in failure
-    (data / SEGMENT).write_bytes(intact)
-    with (data / SEGMENT).open("r+b") as file:
-        file.seek(4096)
-        file.write(bytes(512))
-    damaged = (data / SEGMENT).read_bytes()
 
-    enter, ask, *repair, reset = (
+    enter, ask, repair, *recover, reset = (
         command.replace("2030-01-30T030000Z", last_good.name)
         for command in documented("Repair the log directory")
     )
     if by_verdict:
         ask = re.search("inspect-db verdict .*", failure)[0]
+    with site.host.shell(terminal=site.terminal) as shell:
+        shell.run(enter)
+        _, step, _ = printed(shell.run(ask, 4))
+        assert "REPAIRED:" in shell.run(step if by_verdict else repair)
+    assert (data / SEGMENT).read_bytes() == intact
+    with site.broker() as shell:
+        assert "is repaired" in " ".join(shell.run(night).split())
+
+    (data / SEGMENT).with_suffix(".crc").unlink()
+    with (data / SEGMENT).open("r+b") as file:
+        file.seek(4096)
+        file.write(bytes(512))
+    damaged = (data / SEGMENT).read_bytes()
     with site.host.shell(terminal=site.terminal) as shell:
         shell.run("cd /tmp")
         page = shell.run(f"inspect-db verdict {LOG_DIR}", 5)
@@ -139,8 +147,8 @@ def follow(site, backup, *, by_verdict):
         stop, *steps, start, owners = printed(shell.run(ask, 5))
         assert (stop, start) == ("systemctl stop cursus", "systemctl start cursus")
         if by_verdict:
-            repair, reset = steps, owners
-        recovery, _ = map(shell.run, repair)
+            recover, reset = steps, owners
+        recovery, _ = map(shell.run, recover)
     assert "RECOVERED COMPLETELY" in recovery
 
     with site.broker() as shell:

@@ -43,7 +43,6 @@ from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.text import RECOVERY_INSTEAD
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup
-from inspect_db.salvage.reading.log_end import may_checkpoints_lag
 
 #: The other kinds are mere consequences here, such as a journal that seems newer than a short log.
 _REPAIRED_KINDS: Final[frozenset[Kind]] = frozenset({"damaged_bytes", "missing"})
@@ -152,13 +151,6 @@ def list_incidents(plan: Plan, repair: Repair) -> list[Incident]:
     return [causes.make_incident("missing" if log.was_short else "damaged_bytes", text)]
 
 
-def _list_unproven_ends(repair: Repair) -> list[PartitionKey]:
-    """Checksums are not synced, so only a clean stop shows that they list all of a lost end."""
-    logs = (it for it in repair.originals.logs if it.was_short)
-    keys = [it.key for it in logs if repair.get_scan(it).segment.active]
-    return keys if keys and may_checkpoints_lag(repair.plan) else []
-
-
 def compute_impact(
     repair: Repair, passed: Sequence[PassedRange], renames: Sequence[Rename]
 ) -> Iterator[Impact]:
@@ -178,7 +170,7 @@ def compute_impact(
     for (topic, partition), count in sorted(restored.items()):
         figure = Count.exactly(count)
         yield from impact.make_row("recoverable", figure, topic=topic, partition=partition)
-    for topic, partition in _list_unproven_ends(repair):
+    for topic, partition in repair.list_unproven_ends():
         if topic != layout.INTERNAL_TOPIC:
             yield from impact.make_row(
                 "possibly_missing", UNKNOWN, topic=topic, partition=partition
@@ -244,16 +236,10 @@ def build_steps(
     words += (f"--from {quote(it.name)}" for it in sorted(copies, key=lambda it: -it.changed_ns))
     words += (f"--archive {quote(archive)}", "--execute")
     words += [way_out.ACCEPT_INCOMPLETE] if repair.gaps else []
-    doubt = ""
-    if unproven := [f"{topic}/{partition}" for topic, partition in _list_unproven_ends(repair)]:
-        doubt = (
-            f"The broker was not stopped cleanly, so the last records of {join_first(unproven)} "
-            "may be lost without a trace. Ask the producers what they sent last."
-        )
     step = PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(
         "after",
         "All offsets stay as they are.",
-        doubt,
+        *repair.warn_of_unproven_ends(),
         *warn_of_passed_records(passed),
         AFTER_BAD_BLOCKS if ScannedLogs.of(plan).has_bad_blocks else "",
     )

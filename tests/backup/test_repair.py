@@ -179,6 +179,13 @@ def test_remaining_gaps_are_named_with_exit_code_3():
     assert repair()[0] == 0
 
 
+@pytest.mark.parametrize(("checkpoint", "warns"), [(30, False), (22, True)])
+def test_a_lost_end_after_a_kill_gets_a_warning(checkpoint, warns):
+    Path("log/orders/partition_0.hwm").write_text(f"{checkpoint}\n")
+    os.truncate(ACTIVE, 5000)
+    assert ("the last records of orders/0 may be lost" in repair()[1]) == warns
+
+
 def test_a_log_that_retention_was_deleting_does_not_come_back():
     FIRST.with_suffix(".index").unlink()
     FIRST.unlink()

@@ -210,6 +210,7 @@ REPLAY_ORDER = (
         "startup",
         "plan",
         "partial",
+        "clean_stop",
         "cross_checks",
         "suspects",
         "verdict_text",

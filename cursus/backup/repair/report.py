@@ -66,6 +66,9 @@ def format_result(request: Request, result: Result) -> Iterator[str]:
         )
     if not logs:
         return
+    for warning in repair.warn_of_unproven_ends():
+        verdict = _format_verdict(request, result)
+        yield f"{warning} A copy may have them, so before you start the broker, run: {verdict}"
     yield from warn_of_passed_records(result.passed)
     if unchecked := sum(repair.get_scan(log).unchecked_records for log in logs):
         yield (

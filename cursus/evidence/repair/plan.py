@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from cursus.console.name_lists import join_first
 from cursus.evidence import parallel_scan
 from cursus.evidence.fs.bad_blocks import FAILING_DISK
 from cursus.evidence.patched_view import PatchedView
@@ -17,6 +18,8 @@ from cursus.evidence.repair.lost_records import (
 )
 from cursus.evidence.repair.originals import OriginalsSearch, RecordRange, RepairedLog
 from cursus.findings import Finding
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.clean_stop import may_checkpoints_lag
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.losses import select_damage
 from cursus.replay.offset_gaps import separate_gaps
@@ -93,6 +96,20 @@ class Repair(NamedTuple):
     def is_possible(self) -> bool:
         """Is there something to repair, and does that cure all damage?"""
         return bool(self.originals.logs) and not self.damage
+
+    def list_unproven_ends(self) -> list[PartitionKey]:
+        """Checksums are not synced, so only a clean stop shows that they list all of a lost end."""
+        logs = (it for it in self.originals.logs if it.was_short)
+        keys = [it.key for it in logs if self.get_scan(it).segment.active]
+        return keys if keys and may_checkpoints_lag(self.plan) else []
+
+    def warn_of_unproven_ends(self) -> Iterator[str]:
+        """Yield the warning, if there is a reason for one."""
+        if names := [f"{topic}/{partition}" for topic, partition in self.list_unproven_ends()]:
+            yield (
+                f"The broker was not stopped cleanly, so the last records of {join_first(names)} "
+                "may be lost without a trace. Ask the producers what they sent last."
+            )
 
     def get_scan(self, log: RepairedLog) -> SegmentScan:
         """Return what the startup check has found in a repaired log."""

@@ -19,20 +19,12 @@ Source: docs/spec/README.md, decision 98.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
 
-from cursus import layout
-from cursus.catalogue import INCIDENTS, Trait, codes_with
 from cursus.formats.recovery.salvage_report import Salvaged
+from cursus.replay.clean_stop import may_checkpoints_lag
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.salvage.reading.log import Log
-
-#: Findings that a clean stop does not leave. A missing checkpoint may not have been written yet.
-_SIGNS_OF_NO_CLEAN_STOP: Final = frozenset(
-    {code for code, kind in INCIDENTS.items() if kind == "crash"} - codes_with(Trait.TORN_WRITE)
-    | {"hwm_checkpoint_missing", "archived_while_written"}
-)
 
 
 def explain_unproven_end(log: Log) -> str | None:
@@ -111,20 +103,3 @@ def _list_producers_ahead_after_gaps(log: Log) -> list[str]:
         for name in partition.producers.in_gap
         if name in last_records and (last_records[name].offset or 0) >= gaps_end
     ]
-
-
-def may_checkpoints_lag(plan: Plan) -> bool:
-    """Does any file show that the broker did not write its checkpoints when it stopped?"""
-    # A file that ends below its checkpoint was truncated afterwards, so only these can be torn.
-    last_written = {layout.JOURNAL}
-    for partition in plan.partitions.values():
-        log, checkpoint = partition.log, partition.hwm.written
-        if checkpoint is not None and checkpoint < log.log_end:
-            return True
-        if log.active and (checkpoint or 0) <= log.active.expected_next:
-            last_written.add(log.active.segment.path)
-    return any(
-        item.code in _SIGNS_OF_NO_CLEAN_STOP
-        or (item.code in codes_with(Trait.TORN_WRITE) and item.path in last_written)
-        for item in plan.findings
-    )

@@ -7,7 +7,8 @@ it then joins the group, commits the offsets and reads them back.
 The file is the ``positions.json`` of a recovery, which has copied the records of damaged logs into
 new logs and so renumbered them. Its offsets are right only for those new logs. So the file also
 describes the last restored record of each partition, and is rejected if the broker's record
-differs.
+differs. If the recovery has committed offsets itself, their groups may already be running, and
+have nothing left to move.
 """
 
 from __future__ import annotations
@@ -115,6 +116,8 @@ class _Move(NamedTuple):
 
 #: The new offset, or ``earliest`` or ``latest``, by topic and partition.
 _NewOffsets = Mapping[str, Mapping[int, int | str]]
+#: The offsets that a recovery has committed itself, by group, topic and partition.
+_RecoveredOffsets = Mapping[tuple[str, str, int], int]
 
 
 @offset.command()
@@ -167,7 +170,8 @@ def reset(
     move that one.
 
     After a recovery, use --from to restore the consumer offsets before you start any consumer.
-    Otherwise, the groups will reprocess records that they have already read.
+    Otherwise, the groups will reprocess records that they have already read. Offsets that
+    `inspect-db recover --commit-offsets` has committed are left as they are.
 
     \b
     Examples:
@@ -189,10 +193,12 @@ def reset(
         raise click.UsageError(text)
     saved_offsets: Mapping[str, _NewOffsets] = {}
     last_records = None
+    recovered: _RecoveredOffsets = {}
     if file is not None:
         if not os.path.exists(file) and (time := parse_time(file) or guess_time(file)):
             raise click.UsageError(f"--from needs a file. If you mean a time, write --to {time}")
         saved_offsets, last_records = _offsets_from_file(file, group, topic, partitions)
+        recovered = _read_recovered_offsets(file, last_records)
 
     async def work(client: Client) -> int:
         new_offsets: Mapping[str, _NewOffsets] = {}
@@ -218,6 +224,7 @@ def reset(
             as_json=as_json,
             from_file=bool(file),
             to=to,
+            recovered=recovered,
         )
         unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
         any_group_accepted = len(refused_groups) < len(new_offsets)
@@ -247,20 +254,26 @@ async def _move_groups(
     as_json: bool,
     from_file: bool,
     to: str | None,
+    recovered: _RecoveredOffsets,
 ) -> set[str]:
     """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
     from cursus.client import NotFound, PermissionDenied
 
     since = parse_time(to)
     plans: dict[str, list[_Move]] = {}
+    pending: dict[str, list[_Move]] = {}
     refusals: dict[str, str] = {}
     for group, offsets in new_offsets.items():
         try:
-            plans[group] = await _plan_moves(client, group, offsets)
+            moves = await _plan_moves(client, group, offsets)
+            plans[group], moves = _keep_recovered(group, moves, recovered)
             if since:
-                _announce_move_to_time(group, plans[group], since)
-            if refusal := await _find_obstacle(
-                client, group, plans[group], execute, since, from_file=from_file
+                _announce_move_to_time(group, moves, since)
+            if from_file and await _has_arrived(client, group, moves):
+                continue
+            pending[group] = moves
+            if refusal := _reject_lowering(group, moves, recovered) or await _find_obstacle(
+                client, group, moves, execute, since, from_file=from_file
             ):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
@@ -274,7 +287,7 @@ async def _move_groups(
     ]
     print_result(rows, as_json)
     if execute:
-        for group, moves in plans.items():
+        for group, moves in pending.items():
             if group not in refusals and (
                 refusal := await _commit_and_verify(client, group, moves)
             ):
@@ -285,6 +298,45 @@ async def _move_groups(
         log_ends = (move.log_end for moves in plans.values() for move in moves)
         warn_if_offset_looks_like_time("--to", to, log_ends)
     return set(refusals)
+
+
+def _keep_recovered(
+    group: str, moves: Sequence[_Move], recovered: _RecoveredOffsets
+) -> tuple[list[_Move], list[_Move]]:
+    """Return all moves, and those still to commit. A recovered offset stays where it is now."""
+    shown, pending = [], []
+    for move in moves:
+        if move.new == recovered.get((group, move.topic, move.partition)) and move.old >= move.new:
+            shown.append(move._replace(new=move.old))
+        else:
+            shown.append(move)
+            pending.append(move)
+    return shown, pending
+
+
+def _reject_lowering(
+    group: str, moves: Sequence[_Move], recovered: _RecoveredOffsets
+) -> str | None:
+    """Explain why the file cannot lower an offset that the recovery has committed, if it tries."""
+    lowered = [
+        f"{move.topic} partition {move.partition}"
+        for move in moves
+        if move.new < min(move.old, recovered.get((group, move.topic, move.partition), 0))
+    ]
+    if not lowered:
+        return None
+    return (
+        f"the recovery has committed a higher offset than the file's for {join_first(lowered)}, "
+        "and offsets cannot move back (offset_regression); to read these records again, use a new "
+        "group"
+    )
+
+
+async def _has_arrived(client: Client, group: str, moves: Sequence[_Move]) -> bool:
+    """Is nothing left to move, so that the members of the group need not be stopped?"""
+    if any(move.old != move.new for move in moves):
+        return False
+    return not moves or bool((await client.group(group)).members)
 
 
 def _announce_move_to_time(group: str, moves: Sequence[_Move], since: str) -> None:
@@ -334,6 +386,25 @@ def _offsets_from_file(
             f"{file} has no offset for this group, topic and partition{hint}"
         )
     return by_group, content.last_records
+
+
+def _read_recovered_offsets(
+    file: str, last_records: Sequence[LastRecord] | None
+) -> _RecoveredOffsets:
+    """Read what the recovery that wrote ``file`` has committed, from the list beside that file."""
+    from cursus.formats.recovery.positions import COMMITTED_NAME, decode
+
+    path = os.path.join(os.path.dirname(os.path.realpath(file)), COMMITTED_NAME)
+    if not os.path.isfile(path):
+        return {}
+    try:
+        content = read_file(path, decode)
+    except click.ClickException as error:  # without the list, the checks are only stricter
+        print_message(f"warning: {error.message}")
+        return {}
+    if content.last_records != last_records:
+        return {}
+    return {(it.group, it.topic, it.partition): it.offset for it in content.positions}
 
 
 async def _split_by_access(
@@ -554,15 +625,11 @@ def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
 
 async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
     """Commit the offsets as a member of the group. Return a message if they then differ."""
-    from cursus.client import Consumer
+    from cursus.restore.commits import commit_offsets
 
     for topic in dict.fromkeys(move.topic for move in moves):
-        # This consumer only commits. With another ``reset``, it would warn about skipping records
-        # if the old offset is no longer in the log.
-        consumer = Consumer(client, topic, group=group, commit=None, reset="error")
-        consumer._only_commits = True
-        async with consumer:
-            await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
+        offsets = {move.partition: move.new for move in moves if move.topic == topic}
+        await commit_offsets(client, group, topic, offsets)
     for move in moves:
         committed = await client.committed(group, move.topic, move.partition)
         if committed != move.new:

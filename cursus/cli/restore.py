@@ -292,7 +292,7 @@ def _write_positions(
     groups_without_offsets: Mapping[str, str],
 ) -> None:
     """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
-    from cursus.formats.recovery.positions import Positions, decode, encode
+    from cursus.formats.recovery.positions import COMMITTED_NAME, Positions, decode, encode
 
     names = {topic.definition.name for topic in plan.topics}
     earlier = (
@@ -314,6 +314,8 @@ def _write_positions(
             )
             output.flush()
             sync_to_disk(output.fileno())
+        if offsets_file.name != COMMITTED_NAME:  # it is about the broker of an earlier recovery
+            offsets_file.with_name(COMMITTED_NAME).unlink(missing_ok=True)
         temporary.replace(offsets_file)
         with suppress(PermissionError):  # a directory can be writable without being readable
             sync_folder(offsets_file.parent)

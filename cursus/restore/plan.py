@@ -111,6 +111,8 @@ class Plan:
     risks: tuple[access_risks.Risk, ...] = ()
     #: Like ``is_complete``, but consumer offsets may be missing.
     has_all_records: bool = False
+    #: The ``positions`` that ``inspect-db recover --commit-offsets`` has committed.
+    committed_positions: list[Position] = field(default_factory=list)
 
     @property
     def last_records(self) -> list[LastRecord]:

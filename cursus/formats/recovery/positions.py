@@ -23,6 +23,10 @@ earlier lack this field.
 that commit is lost, an earlier one may survive, for example in a backup. It goes into a *dated*
 file of the same format, such as ``positions-2026-09-15.json``. A group that starts there reads
 some records twice, but skips none.
+
+``inspect-db recover --commit-offsets`` lists the positions that it has committed itself in
+``committed-positions.json``, again in this format. The other files stay as they are without that
+option, so that every release can read them.
 """
 
 from __future__ import annotations
@@ -40,6 +44,8 @@ from cursus.formats.json import user_json
 FILE_NAME: Final = "positions.json"
 #: The file with both the exact and the dated positions, if there are both.
 ALL_NAME: Final = "positions-all.json"
+#: The file with the positions that a recovery has already committed.
+COMMITTED_NAME: Final = "committed-positions.json"
 #: The file with commits that may be from before a truncation or deletion of their topic, and the
 #: warning that must go with it.
 UNPROVEN_NAME: Final = "unproven-positions.json"

@@ -72,6 +72,8 @@ class _Recovery(msgspec.Struct, frozen=True):
     complete: bool = False
     source_state: tuple[str, str] | None = None
     steps: tuple[_ReportStep, ...] = ()
+    committed_groups: tuple[str, ...] = ()
+    uncommitted_groups: tuple[str, ...] = ()
 
     @property
     def needs_offsets(self) -> bool:
@@ -213,8 +215,10 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     if volatile_disk := mounts.archive_warning(paths.archive, paths.log_dir):
         yield f"WARNING: {volatile_disk}. {_SAVE_ARCHIVE}"
     corrections = [*describe_directory_fix(replacement), *_describe_owner_fix(replacement)]
-    needs_offsets = _read_recovery(paths.source).needs_offsets
-    if needs_offsets:
+    recovery = _read_recovery(paths.source)
+    # With committed offsets, the applications may still have to prepare before they continue.
+    has_further_steps = recovery.needs_offsets or bool(recovery.committed_groups)
+    if has_further_steps:
         installed = "already installed" if repeated else "installed"
         yield f"The recovered directory is {installed} in {paths.log_dir}."
     elif repeated:
@@ -229,8 +233,11 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     yield from corrections
     if paths.source is not None and find_side(paths.source):
         yield NEW_COPY_ADVICE
-    if needs_offsets and paths.source is not None:
+    if recovery.needs_offsets:
         yield "Start the broker, and restore the consumer offsets before you start any consumer."
+    elif recovery.committed_groups:
+        yield "Start the broker. It has the consumer offsets that the recovery has committed."
+    if has_further_steps and paths.source is not None:
         yield f"The remaining recovery steps are in {recovery_report.report_path(paths.source)}."
 
 
@@ -359,6 +366,7 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
         name
         for name, group in old.consumers.groups.items()
         if name in groups and groups[name].offsets != group.offsets
+        if name not in recovery.committed_groups or name in recovery.uncommitted_groups
     )
     lost_nothing = recovery.has_everything_of(old.log_dir)
     if changed and recovery.needs_offsets:

@@ -9,17 +9,18 @@ A *salvage* saves the readable records of the old directory, from which the new 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, Final
 
 from cursus import layout
+from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
 from cursus.evidence.live_copy import NEW_COPY_ADVICE
 from cursus.formats.recovery import positions
-from cursus.formats.recovery.salvage_report import DatedPositions
+from cursus.formats.recovery.salvage_report import DatedPositions, PassedRange, SavedGroup
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from inspect_db.bootstrap.steps import (
@@ -28,7 +29,8 @@ from inspect_db.bootstrap.steps import (
     quote,
     warn_of_address,
 )
-from inspect_db.check.steps import PlannedStep
+from inspect_db.check.steps import PlannedStep, add_notes
+from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 
 STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
 START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
@@ -141,9 +143,11 @@ def recover_command(
     config: str | None = None,
     expect: str | None = None,
     same_topics: Sequence[str] = (),
+    commits_offsets: bool = False,
 ) -> str:
     """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
-    options = format_input_options(fill_from, config, expect, same_topics)
+    options = " --commit-offsets" if commits_offsets else ""
+    options += format_input_options(fill_from, config, expect, same_topics)
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
@@ -191,8 +195,31 @@ class RestorableOffsets:
     fallback: DatedPositions | None = None
     #: The topics with a log that ends before a committed offset.
     short_topics: Sequence[str] = ()
-    #: Names the groups whose offsets are past records that come from a backup.
-    passed_records_warning: str = ""
+    #: The restored records that the offsets of groups are already past.
+    passed_records: Sequence[PassedRange] = ()
+    #: The part of ``spared_by_exact`` that ``--commit-offsets`` commits.
+    spared_by_commits: int = 0
+    exact_groups: Sequence[SavedGroup] = ()
+
+    @property
+    def spared_records(self) -> int:
+        """The records that all offsets together spare."""
+        return self.spared_by_exact + self.spared_by_fallback
+
+    def subtract_commits(self) -> RestorableOffsets:
+        """Return the offsets that ``--commit-offsets`` leaves to the owner of the consumers."""
+        spared = self.spared_by_exact - self.spared_by_commits
+        return replace(self, spared_by_exact=spared, spared_by_commits=0)
+
+    def list_undecided_groups(self) -> list[str]:
+        """Return the groups with offsets that ``--commit-offsets`` does not commit."""
+        earlier = self.fallback.groups if self.fallback and self.spared_by_fallback else ()
+        names = {it.group for it in earlier if any(it.offsets_by_partition().values())}
+        for group in self.exact_groups if self.short_topics and self.spared_by_exact else ():
+            offsets = group.offsets_by_partition().items()
+            if any(offset and topic in self.short_topics for (topic, _), offset in offsets):
+                names.add(group.group)
+        return sorted(names)
 
     @property
     def file_name(self) -> str:
@@ -212,7 +239,7 @@ def list_steps(
     settings: Mapping[str, Any],
     offsets: RestorableOffsets,
     *,
-    build: PlannedStep = _BUILT,
+    build: Sequence[PlannedStep] = (_BUILT,),
     older_release: bool = False,
     config: str | None = None,
 ) -> list[PlannedStep]:
@@ -220,31 +247,58 @@ def list_steps(
 
     ``settings`` are from the broker's configuration file ``config``.
     """
-    replace = PlannedStep(
+    install = PlannedStep(
         "install",
         "Install the recovered directory, and archive the old one.",
         replace_command(log_dir, paths.new_dir, paths.archive, config),
     )
-    offset_steps = []
-    if spared_records := offsets.spared_by_exact + offsets.spared_by_fallback:
-        file = os.path.join(paths.salvage, offsets.file_name)
-        origin = _describe_origin(offsets)
-        offset_steps.append(
-            build_offsets_step(
-                file,
-                settings,
-                describe_skipping(spared_records),
-                origin,
-                offsets.short_topics,
-                [offsets.passed_records_warning],
-            )
+
+    def list_rest(offset_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
+        return list_steps_after_replace(offset_steps, older_release=older_release)
+
+    warning = warn_of_passed_records(offsets.passed_records)
+    rest = list_rest(_plan_restoring(paths, settings, offsets, warning))
+    if offsets.spared_by_commits:
+        remaining = offsets.subtract_commits()
+        names = format_names(remaining.list_undecided_groups())
+        action = f"Restore the consumer offsets of {names} before you start their consumers."
+        resets = (replace(it, action=action) for it in _plan_restoring(paths, settings, remaining))
+        # No offsets step may be left, and the warning also concerns groups that it does not move.
+        warning = warn_of_passed_records(offsets.passed_records, are_committed=True)
+        shorter = add_notes(list_rest(resets), "applications", "before", warning)
+        rest = _merge_procedures(rest, shorter)
+    return [STOP, *build, install, *rest]
+
+
+def _merge_procedures(
+    plain: Sequence[PlannedStep], committing: Sequence[PlannedStep]
+) -> list[PlannedStep]:
+    """Return one list with both procedures. ``committing`` has no kind that ``plain`` lacks."""
+    others = {step.kind: step for step in committing}
+    steps = []
+    for step in plain:
+        if (other := others.get(step.kind)) == step:
+            steps.append(step)
+            continue
+        steps.append(replace(step, commits_offsets=False))
+        if other:
+            steps.append(replace(other, commits_offsets=True))
+    return steps
+
+
+def _plan_restoring(
+    paths: RecoveryPaths, settings: Mapping[str, Any], offsets: RestorableOffsets, warning: str = ""
+) -> Iterator[PlannedStep]:
+    """Yield the step that restores ``offsets``, unless it would move no group."""
+    if offsets.spared_records:
+        yield build_offsets_step(
+            os.path.join(paths.salvage, offsets.file_name),
+            settings,
+            describe_skipping(offsets.spared_records),
+            _describe_origin(offsets),
+            offsets.short_topics,
+            [warning],
         )
-    return [
-        STOP,
-        build,
-        replace,
-        *list_steps_after_replace(offset_steps, older_release=older_release),
-    ]
 
 
 def list_steps_after_replace(

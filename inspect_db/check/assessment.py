@@ -117,6 +117,13 @@ class Offer(msgspec.Struct, frozen=True):
     topic: str | None = None
     group: str | None = None
     records: int | None = None
+    #: ``command`` with ``--commit-offsets``, if it is a recovery that has offsets to commit.
+    command_with_offsets: str | None = None
+
+    @property
+    def shown_command(self) -> str | None:
+        """The command for people. Released scripts expect ``command`` to commit no offsets."""
+        return self.command_with_offsets or self.command
 
 
 class Assessment(msgspec.Struct, frozen=True):
@@ -127,8 +134,10 @@ class Assessment(msgspec.Struct, frozen=True):
     way_out: tuple[Step, ...] = ()
     #: As they are after the recovery steps.
     incomplete_transactions: tuple[IncompleteTransaction, ...] = ()
+    #: The steps with ``recover --commit-offsets``. Empty if that option would change nothing.
+    way_out_with_offsets: tuple[Step, ...] = ()
 
     @property
     def recovery_steps(self) -> tuple[Step, ...]:
-        """The field ``way_out``, which keeps its name for released programs."""
-        return self.way_out
+        """The steps for people. Released scripts rely on the ``owner`` step of ``way_out``."""
+        return self.way_out_with_offsets or self.way_out

@@ -251,11 +251,16 @@ def read_assessment(connection: SqlConnection, *, transactions: bool = False) ->
         "select topic, partition, group_name, aggregate, measure, records, precision "
         "from impact order by number"
     ).fetchall()
+
     # The table ``way_out`` has the steps for the operator, whereas ``recovery_steps`` has the
     # phases of a broker's startup.
-    recovery_steps = connection.execute(
-        "select text, command, owner, without_it from way_out order by step"
-    )
+    def read_steps(table: str) -> tuple[Step, ...]:
+        sql = f"select text, command, owner, without_it from {table} order by step"
+        return tuple(
+            Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
+            for text, command, restores_offsets, if_skipped in connection.execute(sql)
+        )
+
     return Assessment(
         tuple(
             Incident(kind, from_name(text), decode_optional(path), position)
@@ -273,11 +278,10 @@ def read_assessment(connection: SqlConnection, *, transactions: bool = False) ->
             )
             for topic, partition, group, aggregate, measure, records, precision in impact
         ),
-        tuple(
-            Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
-            for text, command, restores_offsets, if_skipped in recovery_steps
-        ),
+        read_steps("way_out"),
         read_incomplete_transactions(connection) if transactions else NOT_EXAMINED,
+        # In an older database, a table of this name is the user's.
+        read_steps("way_out_with_offsets") if _read_built_schema(connection) >= 14 else (),
     )
 
 
@@ -316,8 +320,12 @@ def read_headline(connection: SqlConnection, verdict: str) -> tuple[str, str]:
 
 def _is_assessed(connection: SqlConnection) -> bool:
     """Does the database have an assessment? It needs schema 6 and a whole log directory."""
+    return _read_built_schema(connection) >= 6 and coverage_of(connection) is None
+
+
+def _read_built_schema(connection: SqlConnection) -> int:
     (version,) = connection.execute("select schema_version from build").fetchone()
-    return version >= 6 and coverage_of(connection) is None
+    return int(version)
 
 
 def read_release(connection: SqlConnection) -> release.Release:

@@ -9,7 +9,7 @@ current schema. So a step does not change when later schemas are added.
 To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
-other kind is kept. Schemas 10 to 12 are read in place, so extend ``in_place.py`` too.
+other kind is kept. Schemas 10 to 13 are read in place, so extend ``in_place.py`` too.
 List added and withdrawn names in :mod:`inspect_db.load.publish.additions`.
 
 A database may have been built from *partial evidence*, such as one topic directory or the JSON
@@ -65,7 +65,7 @@ def _migrate_from_12(copy: apsw.Connection) -> None:
 
 
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5,
-#: 8, 10 and 11 need no step, because their successors only add to them.
+#: 8, 10, 11 and 13 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     2: _migrate_from_2,
     4: _migrate_from_4,

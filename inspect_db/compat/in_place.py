@@ -1,6 +1,6 @@
-"""Read a database of schema 10, 11 or 12 without a copy.
+"""Read a database of schema 10 to 13 without a copy.
 
-Schemas 11 to 13 only add columns, tables and indexes. SQLite looks for a name in the schema
+Schemas 11 to 14 only add columns, tables and indexes. SQLite looks for a name in the schema
 ``temp`` first, so temporary views with the names of the old tables supply the columns, and keep
 those of a user.
 :mod:`inspect_db.sql.qualified_names` leads a name such as ``main.records`` to its view.
@@ -64,7 +64,11 @@ _NEW_COLUMNS: Final = {
     | {"snapshot_runs": "0 as unconfirmed"},
 }
 #: The new tables of each schema, which are empty in an older database.
-_NEW_TABLES: Final = {12: ("appends",), 13: ("history_backups", "history_gaps")}
+_NEW_TABLES: Final = {
+    12: ("appends",),
+    13: ("history_backups", "history_gaps"),
+    14: ("way_out_with_offsets",),
+}
 #: The tables for which an attached database can have a temporary view.
 SUPPLEMENTED: Final = tuple(
     name for names in (*_NEW_COLUMNS.values(), *_NEW_TABLES.values()) for name in names
@@ -73,7 +77,7 @@ SUPPLEMENTED: Final = tuple(
 
 def can_read_in_place(version: int | None, *, alone: bool) -> bool:
     """Do temporary views suffice for this older schema, ``alone`` or beside other databases?"""
-    return version in {11, 12} or (version == 10 and alone)
+    return version in {11, 12, 13} or (version == 10 and alone)
 
 
 def name_temporary_view(schema: str, table: str) -> str:
@@ -86,8 +90,8 @@ def _list_steps(connection: SqlConnection, schema: str, version: int) -> Iterato
     listed = connection.execute(f'select lower(name) from "{schema}".sqlite_master').fetchall()
     present = {name for (name,) in listed}  # a user may have added or dropped one
     views = {}
-    for later in (it for it in _NEW_COLUMNS if it > version):
-        for name in present.intersection(_NEW_COLUMNS[later]):
+    for later in (it for it in _NEW_TABLES if it > version):
+        for name in present.intersection(_NEW_COLUMNS.get(later, ())):
             views[name] = f'select *, {_NEW_COLUMNS[later][name]} from "{schema}".{name}'
         for name in set(_NEW_TABLES[later]) - present:
             columns = (f"null as {column}" for column in schema_objects()[name].columns)

@@ -31,9 +31,9 @@ from inspect_db.values import from_name
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
 #: ``pragma user_version``: the version of the whole schema.
-SCHEMA_VERSION: Final = 13
+SCHEMA_VERSION: Final = 14
 #: The schema versions of all releases.
-READABLE_VERSIONS: Final = (2, 4, 5, 6, 7, 8, 9, 10, 11, 12, SCHEMA_VERSION)
+READABLE_VERSIONS: Final = (2, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, SCHEMA_VERSION)
 NO_TEMPORARY_SPACE: Final = (
     "no space left for temporary files; set TMPDIR to a directory with more space"
 )

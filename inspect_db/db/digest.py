@@ -34,7 +34,7 @@ from inspect_db.values import SqlValue
 _EXCLUDED_TABLES: Final = {
     *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
     *("incidents", "impact", "way_out", "orphan_contents"),  # ``way_out``: the recovery steps
-    *("incomplete_transactions", "history_backups", "history_gaps"),
+    *("way_out_with_offsets", "incomplete_transactions", "history_backups", "history_gaps"),
 }
 #: Row IDs, which can differ between databases. They are used only for sorting.
 _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}

@@ -48,13 +48,15 @@ def arrange(
     """Return what is printed of a verdict, whose optional steps are ``offers``."""
     # The step that asks for the decision on a gap already shows that command.
     shown_commands = {lay_out(step).command for step in assessment.recovery_steps} - {None}
-    offers = [it for it in offers if it.kind != "kept_gap" or it.command not in shown_commands]
+    offers = [
+        it for it in offers if it.kind != "kept_gap" or it.shown_command not in shown_commands
+    ]
     # So do the steps that offer a choice about changed records.
     offers = [
         it
         for it in offers
         if it.kind not in {"keep_record", "trust_checksums"}
-        or not any(f"`{it.command}`" in step.text for step in assessment.recovery_steps)
+        or not any(f"`{it.shown_command}`" in step.text for step in assessment.recovery_steps)
     ]
     notes = list(_point_to_placeholders(assessment))
     expects_loss = any(row.is_loss for row in assessment.impact)

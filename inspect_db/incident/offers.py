@@ -247,7 +247,7 @@ def _offer_recovery(
     For any other loss that a backup can fill, the recovery is not optional.
     """
     records = sum(recoverable.values())
-    advice, command = _advise_recovery(directory, context, blocked_events)
+    advice, command, committing = _advise_recovery(directory, context, blocked_events)
     return Offer(
         "recovery",
         "Recover older records from a backup. "
@@ -258,6 +258,7 @@ def _offer_recovery(
         command,
         backup.name,
         records=records,
+        command_with_offsets=committing,
     )
 
 
@@ -265,12 +266,13 @@ def offer_to_close_gaps(
     directory: DirectorySalvage, context: CommandContext, blocked_events: int
 ) -> Offer:
     """Offer a recovery for a directory that the steps keep, although its logs have gaps."""
-    advice, command = _advise_recovery(directory, context, blocked_events)
+    advice, command, committing = _advise_recovery(directory, context, blocked_events)
     return Offer(
         "kept_gap",
         "Remove the gap with a recovery, so that new backups pass their validation. "
         f"{RECOVERY_DRAWBACKS} {advice}",
         command,
+        command_with_offsets=committing,
     )
 
 
@@ -287,18 +289,19 @@ def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
 
 def _advise_recovery(
     directory: DirectorySalvage, context: CommandContext, blocked_events: int
-) -> tuple[str, str | None]:
-    """Return the last sentence of an offer to recover, and its command."""
+) -> tuple[str, str | None, str | None]:
+    """Return the last sentence of an offer to recover, and its command without and with offsets."""
     if blocked_events:
-        return warn_of_blocked_events(blocked_events), None
-    command = None
-    advice = "Stop the broker, run this command, and follow its steps:"
+        return warn_of_blocked_events(blocked_events), None, None
     try:
         new_dir = context.choose_recovery_paths(directory.evidence).new_dir
-        command = context.format_recover_command(new_dir)
     except output_folder.NoOutputDirectory as error:
-        advice = f"{error} {RERUN_FOR_COMMAND}"
-    return advice, command
+        return f"{error} {RERUN_FOR_COMMAND}", None, None
+    return (
+        "Stop the broker, run this command, and follow its steps:",
+        context.format_recover_command(new_dir),
+        context.format_committing_command(new_dir, directory.plan),
+    )
 
 
 def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:

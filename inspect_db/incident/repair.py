@@ -37,7 +37,7 @@ from inspect_db.bootstrap.steps import find_unused_paths
 from inspect_db.check.assessment import Impact, Incident, Kind, Offer
 from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.check.steps import PlannedStep
+from inspect_db.check.steps import COMMITTING_IS_FINAL, PlannedStep
 from inspect_db.incident import causes, impact, output_folder, way_out
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.text import RECOVERY_INSTEAD
@@ -155,18 +155,13 @@ def compute_impact(
     repair: Repair, passed: Sequence[PassedRange], renames: Sequence[Rename]
 ) -> Iterator[Impact]:
     """Yield the records that come back, those that a group may never get, and unproven ends."""
-
-    def count_records(key: PartitionKey, first: int, last: int, offsets: int) -> int:
-        index = repair.plan.partitions[key].transactions
-        return max(0, offsets - index.count_markers(last + 1) + index.count_markers(first))
-
     restored: Counter[PartitionKey] = Counter()
     # The figure for a renamed log already has all its records.
     renamed = tuple(f"{it.original}/" for it in renames)
     logs = (it for it in repair.originals.logs if not f"{it.entry.path}/".startswith(renamed))
     for key, first, last, offsets, _ in (it for log in logs for it in log.ranges):
         if key[0] != layout.INTERNAL_TOPIC:
-            restored[key] += count_records(key, first, last, offsets)
+            restored[key] += impact.count_without_markers(repair.plan, key, first, last, offsets)
     for (topic, partition), count in sorted(restored.items()):
         figure = Count.exactly(count)
         yield from impact.make_row("recoverable", figure, topic=topic, partition=partition)
@@ -175,12 +170,7 @@ def compute_impact(
             yield from impact.make_row(
                 "possibly_missing", UNKNOWN, topic=topic, partition=partition
             )
-    missed: Counter[tuple[str, str]] = Counter()
-    for it in passed:
-        key = it.topic, it.partition
-        missed[it.group, it.topic] += count_records(key, it.first, it.last, it.last - it.first + 1)
-    for (group, topic), count in missed.items():
-        yield from impact.make_row("never_read", Count.at_most(count), topic=topic, group=group)
+    yield from impact.make_passed_rows(repair.plan, passed)
 
 
 def revise_scrub(scrub: Scrub, evidence: Evidence, plan: Plan, repair: Repair) -> Scrub:
@@ -261,16 +251,18 @@ def _archive_rotated_files(
         yield PlannedStep("repair", action, " && ".join(commands))
 
 
-def offer_recovery(evidence: Evidence, context: CommandContext) -> Offer:
+def offer_recovery(evidence: Evidence, plan: Plan, context: CommandContext) -> Offer:
     """Return the long way, which only ``--all`` shows."""
     try:
         new_dir = context.choose_recovery_paths(evidence).new_dir
     except output_folder.NoOutputDirectory:
         new_dir = "NEW_DIR"
+    commits = way_out.has_consumer_offsets(plan)
+    drawback = f"{COMMITTING_IS_FINAL} " if commits else ""
     text = (
         "Recover the directory, if the repair fails. "
         "A recovery rewrites all topics, and can renumber their records. "
-        "Stop the applications and the broker, run this command, and follow its steps: "
-        f"`{context.format_recover_command(new_dir)}`"
+        f"{drawback}Stop the applications and the broker, run this command, and follow its steps: "
+        f"`{context.format_recover_command(new_dir, commits_offsets=commits)}`"
     )
     return Offer(RECOVERY_INSTEAD, text, command=None)

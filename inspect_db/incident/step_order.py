@@ -28,10 +28,10 @@ def _is_cutover(steps: Sequence[PlannedStep]) -> bool:
     return has_step(steps, "build") and has_step(steps, "install")
 
 
-def _add_before_start(steps: Sequence[PlannedStep], step: PlannedStep) -> list[PlannedStep]:
-    """Insert a step before the broker starts, because clients may then connect at once."""
+def _add_before_start(steps: Sequence[PlannedStep], *added: PlannedStep) -> list[PlannedStep]:
+    """Insert steps before the broker starts, because clients may then connect at once."""
     index = find_step(steps, "start", "applications")
-    return [*steps[:index], step, *steps[index:]]
+    return [*steps[:index], *added, *steps[index:]]
 
 
 def _add_application_start(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
@@ -79,11 +79,11 @@ def add_application_notes(steps: Sequence[PlannedStep], notes: Sequence[str]) ->
     return add_notes(_add_application_start(steps), "applications", "before", *notes)
 
 
-def add_gap_decision(steps: Sequence[PlannedStep], decision: PlannedStep) -> list[PlannedStep]:
+def add_gap_decision(steps: Sequence[PlannedStep], *decision: PlannedStep) -> list[PlannedStep]:
     """Let the operator decide on a gap before anything starts."""
     if has_step(steps, "start"):
         steps = _add_application_start(steps)
-    return _add_before_start(steps, decision)
+    return _add_before_start(steps, *decision)
 
 
 def add_searches(
@@ -98,6 +98,9 @@ def add_searches(
 
 def add_repair(repair: Sequence[PlannedStep], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Put the steps of a ``repair`` in front of the ``steps`` that the repaired directory needs."""
+    # ``cursus repair`` goes by the names on disk.
+    repair = [*(item for item in steps if item.kind == "rename"), *repair]
+    steps = [item for item in steps if item.kind != "rename"]
     if all(item.kind == "start" for item in steps):  # to applications, this is a mere restart
         return [_STOP_ONLY_BROKER, *repair, START, _RESTART_FAILED]
     return add_start_steps([STOP, *repair, *(item for item in steps if item.kind != "stop")])

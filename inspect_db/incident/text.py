@@ -14,10 +14,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.console.display import safe_text, shorten
-from cursus.console.name_lists import MAX_NAMES, join_first, join_with_and
+from cursus.console.name_lists import MAX_NAMES, format_names, join_first, join_with_and
 from cursus.console.terminal import display_width, format_quantity, pad_to_width
 from inspect_db.check.assessment import Assessment, Impact, Offer, Step
-from inspect_db.check.steps import StepLayout, find_command, format_step, lay_out
+from inspect_db.check.steps import (
+    COMMITTING_IS_FINAL,
+    StepLayout,
+    find_command,
+    format_step,
+    lay_out,
+)
 from inspect_db.check.transaction_text import describe_incomplete, summarize_incomplete
 
 MEASURES: Final[Mapping[str, str]] = {
@@ -282,7 +288,7 @@ def _select_figures(
         sentences.append(_describe_suspected(suspected, has_other_rows=has_other_rows))
     # No file shows such a group, so its figure is just the size of all logs.
     lost_groups = [it for it in shown if (it.measure, it.group) == ("read_again", None)]
-    if lost_groups and _find_offsets_step(assessment):
+    if lost_groups and any(step.if_skipped for step in assessment.way_out):
         shown = [it for it in shown if it not in lost_groups]
         sentences.append(_LOST_GROUPS)
     return shown, sentences
@@ -339,7 +345,9 @@ def _format_first_offers(
 
 def _format_each_offer(offers: Sequence[Offer], footnotes: Mapping[Offer, str]) -> Iterator[str]:
     for item in offers:
-        yield from _format_step("-", Step(item.text, item.command))
+        yield from _format_step("-", Step(item.text, item.shown_command))
+        if item.command_with_offsets:
+            yield f"    {COMMITTING_IS_FINAL}"
         if item in footnotes:
             yield f"    {safe_text(footnotes[item])}"
 
@@ -371,6 +379,9 @@ def summarize_impact(assessment: Assessment) -> str:
     ]
     if is_harmless(assessment):
         sentences = ["No lost records detected."]
+    missing = [it.group for it in assessment.impact if it.measure == "never_read" and it.group]
+    if missing:
+        sentences.append(name_groups_that_miss(missing))
     has_redeliveries = any(item.measure == "read_again" for item in assessment.impact)
     if has_redeliveries:
         more = f", more if you do not restore offsets (step {offsets_step})" if offsets_step else ""
@@ -380,6 +391,13 @@ def summarize_impact(assessment: Assessment) -> str:
             f"Restore offsets (step {offsets_step}), or consumers will reprocess records."
         )
     return " ".join(filter(None, sentences))
+
+
+def name_groups_that_miss(groups: Iterable[str]) -> str:
+    """Return a sentence with the escaped names of groups that may never get some records."""
+    names = sorted(set(groups))
+    noun = "Groups" if len(names) > 1 else "Group"
+    return f"{noun} {safe_text(format_names(names))} may miss records."
 
 
 def _find_offsets_step(assessment: Assessment) -> int | None:

@@ -22,8 +22,10 @@ The JSON format is stable::
      "way_out": [{"text", "command", "owner", "without"}],
      "incomplete_transactions": [{"transactional_id", "epoch", "topic", "partition", "certainty",
                                   "surviving_offsets", "consumer_offsets"}],
+     "way_out_with_offsets": [{"text", "command", "owner", "without"}],
      "data_may_be_missing",
-     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}],
+     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records",
+                 "command_with_offsets"}],
      "comparisons": [{"copy", "compared", "unchecked"}],
      "differences": [{"topic", "partition", "offset", "path", "position", "copy", "replaced",
                       "reason"}],
@@ -37,6 +39,7 @@ The JSON format is stable::
 
 ``copy`` is the path of a backup. ``way_out`` has the recovery steps, in which ``owner`` marks the
 step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
+The keys that end with ``with_offsets`` have what is printed: the same with ``--commit-offsets``.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
@@ -40,11 +40,11 @@ from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
-from inspect_db.check.steps import PlannedStep, add_notes
+from inspect_db.check.steps import PlannedStep, add_cost_of_committing, add_notes, build_variants
 from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import causes, output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
-from inspect_db.salvage.backups.passed_records import warn_from_report
+from inspect_db.salvage.backups.passed_records import read_passed_records, warn_of_passed_records
 from inspect_db.salvage.orphans import Orphan
 
 
@@ -115,7 +115,7 @@ class CommandContext:
             self.backup_paths, self.config, same_topics=self.same_topics
         )
 
-    def format_recover_command(self, new_dir: str) -> str:
+    def format_recover_command(self, new_dir: str, *, commits_offsets: bool = False) -> str:
         """Return the command that recovers the log directory with the user's options."""
         return cutover.recover_command(
             self.log_dir,
@@ -123,7 +123,14 @@ class CommandContext:
             fill_from=self.backup_paths,
             config=self.config,
             same_topics=self.same_topics,
+            commits_offsets=commits_offsets,
         )
+
+    def format_committing_command(self, new_dir: str, plan: Plan) -> str | None:
+        """Return that command with ``--commit-offsets``, unless ``plan`` has no offsets."""
+        if not has_consumer_offsets(plan):
+            return None
+        return self.format_recover_command(new_dir, commits_offsets=True)
 
     def quote_advice(self, item: Finding) -> str:
         """Return the advice of a finding, as the verdict prints it."""
@@ -141,8 +148,8 @@ _RESTORE_OFFSETS_IF_RECOVERED: Final = PlannedStep(
     "offsets", cutover.RESTORE_OFFSETS, if_skipped=_FROM_START
 ).with_notes(
     "after",
-    "This is necessary only if `inspect-db recover` built the new directory, because it then has "
-    "no committed offsets. The command is in NEW_DIR-report.txt.",
+    "This is necessary only if `inspect-db recover` built the new directory, and has left offsets "
+    "uncommitted. In that case, the command is in NEW_DIR-report.txt.",
 )
 SUGGEST_BACKUP: Final = PlannedStep(
     "search", "Look for a backup, which may contain the missing data."
@@ -161,24 +168,48 @@ RECOVERY_DRAWBACKS: Final = (
 ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
 
-def build_step_for_archive(*, rebuilds: bool) -> PlannedStep:
-    """Return the only step for an archive, which lacks the paths that commands would need."""
-    if rebuilds:
+def has_consumer_offsets(plan: Plan) -> bool:
+    """Has any group an offset above 0? Then an optional recovery should commit it."""
+    groups = plan.consumers.groups.values()
+    return any(any(offsets.values()) for group in groups for offsets in group.offsets.values())
+
+
+def plan_recovering(
+    build: Callable[[bool], PlannedStep], *, has_offsets: bool
+) -> list[PlannedStep]:
+    """Return a step with ``inspect-db recover``, and its variant if there are offsets to commit."""
+    return build_variants(build) if has_offsets else [build(False)]
+
+
+KEEP_ARCHIVED_DIRECTORY: Final = PlannedStep(
+    "decide", "Keep the directory; it does not need to be rebuilt."
+).with_notes(
+    "after",
+    "To get the commands, run `inspect-db verdict` on the broker's own log directory, or on "
+    "the unpacked archive.",
+)
+
+
+def build_steps_for_archive(offsets: cutover.RestorableOffsets) -> list[PlannedStep]:
+    """Return the only step that recovers an archive, which lacks the paths for commands."""
+
+    def build_step(commits_offsets: bool) -> PlannedStep:
+        option = " --commit-offsets" if commits_offsets else ""
+        action = (
+            "Build a recovered directory from this archive with "
+            f"`inspect-db recover ARCHIVE -o NEW_DIR{option}`."
+        )
+        action = add_cost_of_committing(action, commits_offsets)
+        prints = "That command prints the steps that install the directory"
+        if commits_offsets and not offsets.subtract_commits().spared_records:
+            return PlannedStep("build", action).with_notes("after", f"{prints}.")
         return PlannedStep(
             "build",
-            "Build a recovered directory from this archive with "
-            "`inspect-db recover ARCHIVE -o NEW_DIR`.",
+            action,
             if_skipped="Without the offsets, consumers read their topics from the beginning.",
-        ).with_notes(
-            "after",
-            "That command prints the steps that install the directory and restore the consumer "
-            "offsets.",
-        )
-    return PlannedStep("decide", "Keep the directory; it does not need to be rebuilt.").with_notes(
-        "after",
-        "To get the commands, run `inspect-db verdict` on the broker's own log directory, or on "
-        "the unpacked archive.",
-    )
+        ).with_notes("after", f"{prints} and restore the consumer offsets.")
+
+    return plan_recovering(build_step, has_offsets=bool(offsets.spared_by_commits))
 
 
 def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep:
@@ -225,13 +256,13 @@ def warn_of_blocked_events(count: int) -> str:
     )
 
 
-def build_gap_step(
+def build_gap_steps(
     context: CommandContext,
     evidence: Evidence,
     plan: Plan,
     topics: Sequence[str],
     blocked_events: int,
-) -> PlannedStep:
+) -> list[PlannedStep]:
     """Return the step that offers a recovery instead of keeping the gaps in ``topics``."""
     definitions = filter(None, map(plan.manifest.by_name.get, topics))
     duration = "Until retention removes it, if ever, new backups fail"
@@ -246,17 +277,23 @@ def build_gap_step(
         nightly = "stay suspect, even with `--new-series`"
     step = step.with_notes("after", f"{duration} their validation, and nightly ones {nightly}.")
     if blocked_events:
-        return step.with_notes("after", warn_of_blocked_events(blocked_events))
+        return [step.with_notes("after", warn_of_blocked_events(blocked_events))]
     try:
-        command = context.format_recover_command(context.choose_recovery_paths(evidence).new_dir)
+        new_dir = context.choose_recovery_paths(evidence).new_dir
     except output_folder.NoOutputDirectory:  # an optional step says what is needed
-        return step.with_notes("after", "A recovery removes the gap.")
-    step = replace(step, command=command, is_manual=True).with_notes("after", RECOVERY_DRAWBACKS)
-    return step.with_notes(
+        return [step.with_notes("after", "A recovery removes the gap.")]
+    step = step.with_notes(
         "lead_in",
         "To remove the gap, stop the broker, run this command, and follow its steps instead of "
         "these:",
     )
+
+    def add_command(commits_offsets: bool) -> PlannedStep:
+        command = context.format_recover_command(new_dir, commits_offsets=commits_offsets)
+        drawbacks = add_cost_of_committing(RECOVERY_DRAWBACKS, commits_offsets)
+        return replace(step, command=command, is_manual=True).with_notes("after", drawbacks)
+
+    return plan_recovering(add_command, has_offsets=has_consumer_offsets(plan))
 
 
 def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> PlannedStep:
@@ -268,9 +305,7 @@ def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Pla
     )
 
 
-def build_rename_step(
-    context: CommandContext, renames: Sequence[Rename], *, is_enough: bool = True
-) -> PlannedStep:
+def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> PlannedStep:
     """Return the step that reverts renames. The files in a renamed directory come before it."""
     current_paths = {item.original: item.current_path for item in renames}
     inner, outer = [], []
@@ -281,12 +316,10 @@ def build_rename_step(
             outer.append(item)
     command = " && ".join(_format_moves(context, inner) + _format_moves(context, outer))
     if any(item.is_rescued for item in renames):
-        return PlannedStep("repair", "Put back what the broker has saved.", command).with_notes(
+        return PlannedStep("rename", "Put back what the broker has saved.", command).with_notes(
             "before", "Make sure that no program deletes files in the log directory any more."
         )
-    return PlannedStep("repair", "Undo the rename.", command).with_notes(
-        "after", "The startup check then passes." if is_enough else ""
-    )
+    return PlannedStep("rename", "Undo the rename.", command)
 
 
 def _format_moves(context: CommandContext, renames: Sequence[Rename]) -> list[str]:
@@ -530,14 +563,19 @@ def build_recovery_steps(
             "that `recover` prints, and continue with its steps."
         )
     notes += (f"Check the result: {warning}." for warning in backup_warnings)
-    command = context.format_recover_command(paths.new_dir)
-    build = PlannedStep("build", "Build a recovered directory.", command)
+
+    def build_step(commits_offsets: bool) -> PlannedStep:
+        command = context.format_recover_command(paths.new_dir, commits_offsets=commits_offsets)
+        action = add_cost_of_committing("Build a recovered directory.", commits_offsets)
+        return PlannedStep("build", action, command)
+
+    build = plan_recovering(build_step, has_offsets=bool(offsets.spared_by_commits))
     yield from cutover.list_steps(
         context.log_dir,
         paths,
         context.settings,
         offsets,
-        build=build.with_notes("after", *notes),
+        build=add_notes(build, "build", "after", *notes),
         older_release=older_release,
         config=context.config,
     )
@@ -614,21 +652,25 @@ def _list_offset_steps(
     dated_files = []
     short_topics: Sequence[str] = ()
     warning = ""
+    committed = _read_positions(os.path.join(paths.salvage, positions.COMMITTED_NAME)) or set()
+    exact = _read_positions(paths.positions)
+    moves_no_group = exact is not None and not any(item.offset for item in exact - committed)
     with suppress(OSError, ValueError):
         data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
         report = salvage_report.decode(data)
         short_topics = report.topics_committed_past_end
-        warning = warn_from_report(report)
+        if not committed:  # otherwise the report has it in the step for the applications
+            warning = warn_of_passed_records(read_passed_records(report))
     with suppress(OSError):
         names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))
         dated_files = [os.path.join(paths.salvage, name) for name in names]
     combined_file = os.path.join(paths.salvage, positions.ALL_NAME)
-    has_combined_file = _probe_file(combined_file) == "present"
-    files = [combined_file] if has_combined_file else [paths.positions, *dated_files]
+    needs_combined_file = _probe_file(combined_file) == "present" and not moves_no_group
+    files = [combined_file] if needs_combined_file else [paths.positions, *dated_files]
     for file in files:
         state = _probe_file(file)
         has_exact_offsets = file == paths.positions
-        if state == "absent" or (has_exact_offsets and _has_only_zero_offsets(file)):
+        if state == "absent" or (has_exact_offsets and moves_no_group):
             continue
         origin = "" if has_exact_offsets else "Some offsets come from earlier commits."
         warnings = [warning]
@@ -646,11 +688,11 @@ def _list_offset_steps(
         )
 
 
-def _has_only_zero_offsets(file: str) -> bool:
+def _read_positions(file: str) -> set[positions.Position] | None:
     try:
-        return not any(item.offset for item in positions.decode(read_limited(file)).positions)
+        return set(positions.decode(read_limited(file)).positions)
     except (OSError, ValueError):
-        return False
+        return None
 
 
 def _probe_file(path: str) -> Literal["present", "absent", "inaccessible"]:

@@ -47,6 +47,7 @@ class RecoveryRequest:
     expected: Expectations | None = None
     #: The topics that nobody has deleted since the backups, according to the operator.
     same_topics: Sequence[str] = ()
+    commits_offsets: bool = False
 
     @property
     def broker_settings(self) -> dict[str, Any]:
@@ -68,6 +69,8 @@ class RecoveryRequest:
         Only the names, sizes and times of files are used.
         """
         hasher = hashlib.sha256(ascii((self.broker_settings, self.expected)).encode())
+        if self.commits_offsets:  # otherwise the digest is that of earlier releases
+            hasher.update(b"--commit-offsets")
         for topic in sorted(set(self.same_topics)):
             hasher.update(ascii(topic).encode())
         for input_path in (self.source, *self.fill_from):

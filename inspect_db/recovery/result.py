@@ -17,7 +17,7 @@ import msgspec
 from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Risk
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, IncompleteTransaction
-from cursus.formats.recovery.salvage_report import Difference, LostKeys
+from cursus.formats.recovery.salvage_report import Difference, LostKeys, PassedRange
 from inspect_db.check.assessment import Step
 
 
@@ -32,7 +32,7 @@ class RecoveredTopic(msgspec.Struct, frozen=True):
 
 
 class RecoveredGroup(msgspec.Struct, frozen=True):
-    """A group of the new directory. It has no offsets."""
+    """A group of the new directory."""
 
     group: str
     topic: str
@@ -96,6 +96,12 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     caveats: tuple[str, ...] = ()
     #: Aggregates have, or may have, an earlier version than before the loss.
     aggregates_go_back: bool = False
+    #: The groups to which ``--commit-offsets`` has given offsets above 0.
+    committed_groups: tuple[str, ...] = ()
+    #: The groups of which that option has left out offsets, because they need a decision.
+    uncommitted_groups: tuple[str, ...] = ()
+    #: As in the report of the salvage, with the old offsets.
+    passed_records: tuple[PassedRange, ...] = ()
 
 
 def encode(result: RecoveryReport) -> bytes:

@@ -8,7 +8,8 @@
    ``restore_plan`` says what was sent.
 3. Stop that broker, give the records their original times, and verify the directory.
 4. Write the consumer offsets to files, and a :class:`RecoveryReport` with the remaining steps (the
-   *cutover*): the operator installs the new directory, and then commits these offsets.
+   *cutover*): the operator installs the new directory, and then commits these offsets. With
+   ``--commit-offsets``, step 2 has already committed the exact ones.
 
 Everything is built in a staging directory, and gets its final name from ``paths`` at the end.
 """
@@ -61,7 +62,7 @@ from inspect_db.recovery.work_dir import (
     write_durably,
 )
 from inspect_db.salvage.backups.backfill import is_about_expiry
-from inspect_db.salvage.backups.passed_records import warn_from_report
+from inspect_db.salvage.backups.passed_records import read_passed_records
 from inspect_db.salvage.run import salvage_and_keep_open
 
 
@@ -176,7 +177,7 @@ def _build(
         rerun_command=settings.draft_file and _format_rerun_command(request, settings.draft_file),
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
-        steps=to_rows(steps),
+        steps=to_rows(steps, commits_offsets=request.commits_offsets),
         aggregates_go_back=applications.REUSED_VERSIONS in application_notes,
         caveats=salvage_report.caveats,
         request_digest=digest,
@@ -190,7 +191,25 @@ def _build(
         differences=salvage_report.differences,
         lost_keys=tuple(item for part in salvage_report.partitions for item in part.lost_keys),
         incomplete_transactions=salvage_report.incomplete_transactions,
+        committed_groups=tuple(
+            sorted({item.group for item in restore_plan.committed_positions if item.offset})
+        ),
+        uncommitted_groups=_list_uncommitted_groups(restore_plan)
+        if request.commits_offsets
+        else (),
+        passed_records=read_passed_records(salvage_report),
     )
+
+
+def _list_uncommitted_groups(restore_plan: restore.Plan) -> tuple[str, ...]:
+    """Return the groups with saved offsets above 0 that the recovery has not committed."""
+    saved = {
+        *(restore_plan.positions or ()),
+        *restore_plan.fallback_positions,
+        *restore_plan.unproven_positions,
+    }
+    rest = saved.difference(restore_plan.committed_positions)
+    return tuple(sorted({item.group for item in rest if item.offset}))
 
 
 def _salvage(
@@ -255,7 +274,9 @@ def _restore(
         salvage = restore.Salvage(staging.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    return asyncio.run(restore_salvage(broker, salvage, all_expectations))
+    return asyncio.run(
+        restore_salvage(broker, salvage, all_expectations, commits_offsets=request.commits_offsets)
+    )
 
 
 class _SettingsReview(NamedTuple):
@@ -368,6 +389,9 @@ def _write_offset_files(
         }
         content = positions.encode(combined, last_records, groups_without_offsets)
         _write_to_salvage(staging, positions.ALL_NAME, content)
+    if restore_plan.committed_positions:
+        content = positions.encode(restore_plan.committed_positions, last_records)
+        _write_to_salvage(staging, positions.COMMITTED_NAME, content)
     if restore_plan.unproven_positions:
         content = positions.encode(restore_plan.unproven_positions, last_records)
         _write_to_salvage(staging, positions.UNPROVEN_NAME, content)
@@ -377,9 +401,10 @@ def _list_logins(
     restore_plan: restore.Plan, policies: access_risks.Policies
 ) -> dict[str, tuple[str, ...]]:
     """Return who may read each protected topic. Only they can restore its consumer offsets."""
-    topics = sorted(
-        {item.topic for item in (*(restore_plan.positions or ()), *restore_plan.fallback_positions)}
-    )
+    exact = set(restore_plan.positions or ())
+    if not any(item.offset for item in exact.difference(restore_plan.committed_positions)):
+        exact.difference_update(restore_plan.committed_positions)  # no step uses their file
+    topics = sorted({item.topic for item in (*exact, *restore_plan.fallback_positions)})
     readers = {topic: access_risks.allowed_readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
 
@@ -409,6 +434,7 @@ def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
         config=request.config,
         expect=expect,
         same_topics=request.same_topics,
+        commits_offsets=request.commits_offsets,
     )
 
 
@@ -498,7 +524,9 @@ def _summarize_offsets(
         earlier,
         salvage_report.fallback_positions,
         salvage_report.topics_committed_past_end,
-        warn_from_report(salvage_report),
+        read_passed_records(salvage_report),
+        spared_by_commits=sum(item.offset for item in restore_plan.committed_positions),
+        exact_groups=salvage_report.groups,
     )
 
 

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from cursus.console.display import safe_text
+from cursus.console.name_lists import format_names
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import RecoveryPaths
@@ -23,6 +24,7 @@ from inspect_db.check.steps import find_command, format_step, lay_out
 from inspect_db.check.transaction_text import describe_incomplete
 from inspect_db.incident.applications import KEEP_LATER_EVENTS
 from inspect_db.incident.step_order import OUTDATED_MANIFEST
+from inspect_db.incident.text import name_groups_that_miss
 from inspect_db.recovery.result import Missing, RecoveryReport
 
 _MOST_DETAILS: Final = 3
@@ -70,7 +72,14 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     warning = " Read the warnings at the top." if more_above else ""
     if result.caveats:
         warning += " Read the note near the top."
-    yield f"{_choose_headline(result)}.{''.join(totals)}{warning}"
+    missed = "".join(f" {text}" for text in _name_passed_groups(result))
+    yield f"{_choose_headline(result)}.{''.join(totals)}{missed}{warning}"
+
+
+def _name_passed_groups(result: RecoveryReport) -> Iterator[str]:
+    """A directory that has all records does not prove that every group gets them."""
+    if result.passed_records:
+        yield name_groups_that_miss(item.group for item in result.passed_records)
 
 
 def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
@@ -118,6 +127,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     )
     yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
     yield f"{_choose_headline(result)}: {safe_text(result.new_dir)}"
+    yield from (f"{text} The steps name the records." for text in _name_passed_groups(result))
     yield from _describe_contents(result)
     yield from (f"Note: {safe_text(text)}." for text in result.caveats)
     for number, item in enumerate(result.missing):
@@ -127,9 +137,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     if result.missing:
         salvage_dir = os.path.basename(result.salvage_dir)
         yield from map(safe_text, describe_incomplete(result.incomplete_transactions, salvage_dir))
-    # The step that restores the offsets already says where the groups start.
-    if result.groups and not any(step.restores_offsets for step in result.steps):
-        yield "Consumer groups start at the first record."
+    yield from map(safe_text, _describe_offsets(result))
     yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
     hidden_count = len(result.notes[max_notes:])
@@ -156,6 +164,23 @@ def _describe_contents(result: RecoveryReport) -> Iterator[str]:
         yield f"Restored {format_quantity(keys, 'key')} of compacted topics from backups."
     if result.missing and all(item.kind in _METADATA_KINDS for item in result.missing):
         yield "No lost records detected."
+
+
+def _describe_offsets(result: RecoveryReport) -> Iterator[str]:
+    """Say where the groups start."""
+    if result.committed_groups:
+        yield f"Committed the offsets of {format_names(result.committed_groups)}."
+    if result.uncommitted_groups:
+        yield (
+            f"Did not commit offsets of {format_names(result.uncommitted_groups)}, "
+            "because they are not exact, or may skip new records."
+        )
+    # The step that restores the offsets already says it for its groups.
+    if result.groups and not any(step.restores_offsets for step in result.steps):
+        if not result.committed_groups:
+            yield "Consumer groups start at the first record."
+        elif result.uncommitted_groups:
+            yield "Without offsets, a group starts at the first record."
 
 
 def _list_details(item: Missing, limit: int) -> Iterator[str]:

@@ -127,6 +127,11 @@ def salvage_and_keep_open(
             report = build_report(
                 directory, directory.save_all(target, progress or (lambda *_: None))
             )
+            _, plan_on_disk = checked
+            skipped = directory.find_passed_in_renamed(renames, plan_on_disk)
+            report = structs.replace(
+                report, passed_records=(*(report.passed_records or ()), *skipped)
+            )
             directory.save_incomplete_transactions(target, report.incomplete_transactions)
             policies_by_source = policies.collect_by_source(
                 evidence, plan, directory.backup_comparisons

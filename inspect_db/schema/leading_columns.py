@@ -66,6 +66,7 @@ LEADING_COLUMNS: Final = {
     "incidents": "number kind text path",
     "impact": "topic partition measure records precision group_name",
     "way_out": "step text command",
+    "way_out_with_offsets": "step text command",
     "incomplete_transactions": "transactional_id topic partition certainty surviving_offsets",
     "events": "at event who topic initialisation outcome",
     "later_consumer_records": "group_name type topic written_at current problem",

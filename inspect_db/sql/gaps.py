@@ -65,7 +65,9 @@ _DESCRIBING_FILES: Final = _split_names(
     "orphan_contents aggregate_gaps producer_gaps"
 )
 #: These tables describe the problems themselves.
-_ASSESSMENT: Final = _split_names("incidents impact way_out incomplete_transactions")
+_ASSESSMENT: Final = _split_names(
+    "incidents impact way_out way_out_with_offsets incomplete_transactions"
+)
 #: These tables have nothing from the internal topic.
 _OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_snapshots")
 #: These tables keep their rows if a log loses records, but their columns count or find them.

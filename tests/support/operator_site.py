@@ -1,6 +1,5 @@
 """A real broker on which a test follows printed steps, or those of the manual."""
 
-import json
 import shutil
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -64,9 +63,6 @@ class Site(Operator):
     def put_back(self, name, part):
         shutil.rmtree(self.logs / part)
         copy(self.work / name / part, self.logs / part)
-
-    def ask(self):
-        return json.loads(self.verdict())
 
     def take(self, verdict):
         """Run the numbered steps, and leave the broker running."""

@@ -58,6 +58,7 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         release_hint      where to read on, if that release is an older one
         incidents         what has probably happened, such as a crash or a lost file
         impact, way_out   the affected records, and the recovery steps for the operator
+        way_out_with_offsets   those steps with ``recover --commit-offsets``, if they differ
         steps, actions    the phases of a broker's startup, and the files that it would change
         findings          the individual problems; ``first_cause`` is the one that stops a broker
         topics, groups    the first rows of each list, with the full count in ``*_total``

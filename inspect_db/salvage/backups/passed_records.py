@@ -5,6 +5,8 @@ group passed them after the damage, it skipped them or got a damaged version. Tw
 far it had read before: its offset in a backup, and a commit inside a gap, which a consumer jumps
 over. No file decides the rest, so the verdict and ``recover`` leave that to the operator.
 
+The same goes for segments that were renamed or compressed, because a broker starts without them.
+
 ``list_filled`` returns the ranges of a partition's offsets that come from backups or the journal.
 """
 
@@ -28,6 +30,7 @@ from cursus.formats.recovery.salvage_report import (
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
+from inspect_db.check.renames import Rename
 from inspect_db.salvage.backups.comparison import Comparison
 
 _ListFilled = Callable[[PartitionKey], Iterable[FilledRange]]
@@ -43,7 +46,7 @@ class EarlierReads:
 
     def find_first_unread(self, group: str, key: PartitionKey, part: FilledRange) -> int:
         """Return the first offset of ``part`` that the group may not have read, or a later one."""
-        gap_end = self._find_gap_end(key, part)
+        gap_end = self.find_gap_end(key, part)
         witnesses = (
             item
             for item in self._comparisons
@@ -57,7 +60,7 @@ class EarlierReads:
             offsets.append(self._last_commits[gap])
         return max([part.first, *offsets])
 
-    def _find_gap_end(self, key: PartitionKey, part: FilledRange) -> int | None:
+    def find_gap_end(self, key: PartitionKey, part: FilledRange) -> int | None:
         """Return the base of the segment after ``part``, if the part lies between segments."""
         partition = self._plan.partitions.get(key)
         for scan in partition.log.segments if partition else ():
@@ -118,10 +121,41 @@ def find_passed_records(
     return tuple(item for group in groups for item in list_ranges(group))
 
 
-def warn_of_passed_records(passed: Sequence[PassedRange]) -> str:
-    """Return the warning, or ``""`` if no group has passed such a record."""
+def find_passed_in_renamed(
+    groups: Iterable[SavedGroup], renames: Iterable[Rename], plan: Plan, on_disk: EarlierReads
+) -> tuple[PassedRange, ...]:
+    """Return the offsets that each group may have jumped over while their segments were renamed.
+
+    ``plan`` is the startup check with the ``renames`` reverted. ``on_disk`` knows the logs as a
+    broker has seen them, in which a consumer can only have jumped to a later segment.
+    """
+    # A broker went on serving the files that it has rescued.
+    paths = {item.original for item in renames if not item.is_rescued}
+
+    def list_renamed(key: PartitionKey) -> Iterator[FilledRange]:
+        scans = plan.partitions[key].log.segments if key in plan.partitions else ()
+        for is_renamed, (*run,) in groupby(scans, lambda it: it.segment.path in paths):
+            if is_renamed:
+                records = sum(scan.record_count for scan in run)
+                part = FilledRange(run[0].segment.base, run[-1].expected_next - 1, records, "")
+                if on_disk.find_gap_end(key, part):
+                    yield part
+
+    return find_passed_records(groups, list_renamed, on_disk) if paths else ()
+
+
+def warn_of_passed_records(passed: Sequence[PassedRange], *, are_committed: bool = False) -> str:
+    """Return the warning, or ``""`` if no group has passed such a record.
+
+    ``are_committed`` means that the recovery commits the offsets, so that no file can lower them.
+    """
     if not passed:
         return ""
+    first = (
+        "recover without --commit-offsets before you install anything, and "
+        if are_committed
+        else ""
+    )
     get_group = attrgetter("group")
     places = {
         name: f" ({join_first([_describe_range(item) for item in ranges])})"
@@ -136,8 +170,8 @@ def warn_of_passed_records(passed: Sequence[PassedRange]) -> str:
         f"these offsets, and whose {FILE_NAME} lists them all under `passed_records`. "
         "First check which of them its own data lacks, because a group that had read them in "
         "time would process them twice. "
-        "Only if a group can safely repeat all its work in a partition, you can instead set its "
-        "`offset` in the file to 0."
+        "Only if a group can safely repeat all its work in a partition, you can instead "
+        f"{first}set its `offset` in the file to 0."
     )
 
 
@@ -146,12 +180,11 @@ def _describe_range(item: PassedRange) -> str:
     return f"{offsets} of {format_names([f'{item.topic}/{item.partition}'])}"
 
 
-def warn_from_report(report: Report) -> str:
-    """Like :func:`warn_of_passed_records`, for a salvage that is already written."""
+def read_passed_records(report: Report) -> tuple[PassedRange, ...]:
+    """Like :func:`find_passed_records`, for a salvage that is already written."""
     if report.passed_records is not None:
-        return warn_of_passed_records(report.passed_records)
+        return report.passed_records
     filled = {(item.topic, item.partition): item.filled for item in report.partitions}
     # The groups that continue from an earlier commit, because their exact offsets are lost.
     dated = report.fallback_positions.groups if report.fallback_positions else ()
-    groups = (*report.groups, *dated)
-    return warn_of_passed_records(find_passed_records(groups, lambda it: filled.get(it, ()), None))
+    return find_passed_records((*report.groups, *dated), lambda it: filled.get(it, ()), None)

@@ -21,6 +21,7 @@ import subprocess
 import tempfile
 from functools import lru_cache
 from pathlib import Path
+from random import Random
 
 from campaigns.incidents import (
     access_invariants,
@@ -90,6 +91,8 @@ def check_seed(result, show=False, only=WEIGHTS, checksums=False):
             scenario.remove_from_backups(topic)
             (work := Path(name, "again")).mkdir()
             operator = Operator(work, scenario)
+        operator.commits_offsets = Random(f"commits {result.seed}").random() < 0.75
+        counts["with --commit-offsets"] += operator.commits_offsets
         yield from _check(scenario, operator, counts)
         yield from repair_invariants.a_fresh_copy_undoes_the_damage(
             scenario, Path(name, "repair"), counts
@@ -143,7 +146,7 @@ def _outcome(scenario, logs):
 
 
 def _check(scenario, operator, counts):
-    verdict = json.loads(operator.verdict())
+    verdict = operator.ask()
     yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
     if restart := scenario.restart:
@@ -163,7 +166,7 @@ def _check(scenario, operator, counts):
     if scenario.full or scenario.forbidden:
         yield from copy_invariants.the_machine_is_corrected_first(scenario, verdict, operator)
     if scenario.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
-        verdict = json.loads(operator.verdict())  # as the way out says, now that there is room
+        verdict = operator.ask()  # as the way out says, now that there is room
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
     yield from _check_causes(scenario, named, counts)
     # The other commands take no backup.
@@ -193,6 +196,9 @@ def _check(scenario, operator, counts):
     if operator.recovered:
         counts["recoveries"] += 1
         counts["recoveries: complete"] += operator.recovered.report["complete"]
+        if operator.commits_offsets:
+            counts["recoveries with --commit-offsets"] += 1
+            counts["recoveries with --commit-offsets: owner's step"] += False in results
         yield from figure_invariants.the_result_is_predicted(
             verdict, announces_doubt, operator.recovered.report
         )

@@ -50,6 +50,8 @@ class Operator:
 
     #: Has a backup changed after its checksums were written?
     has_rotten_backup = False
+    #: A person takes the printed steps, whereas a released script takes those of ``way_out``.
+    commits_offsets = False
 
     def __init__(self, work: Path, scenario, *, has_archives=True):
         self.work, self.logs = work, work / "logs"
@@ -142,6 +144,15 @@ class Operator:
         # The verdict then calls every figure unknown, which no bound would contradict.
         assert "Because of a bug" not in text, "the assessment has raised an exception"
         return text
+
+    def ask(self):
+        """Return the verdict's JSON, with this operator's commands under the usual keys."""
+        verdict = json.loads(self.verdict())
+        if self.commits_offsets:
+            verdict["way_out"] = verdict["way_out_with_offsets"] or verdict["way_out"]
+            for offer in verdict["offers"]:
+                offer["command"] = offer["command_with_offsets"] or offer["command"]
+        return verdict
 
     def is_ready(self):
         """Does the directory pass as a backup?"""
@@ -237,7 +248,7 @@ class Operator:
         self.killed = f"{victim} {'killed' if process.returncode < 0 else 'too quick to be killed'}"
         if not self.asks_again:
             return [step, *rest]
-        verdict = json.loads(self.verdict())
+        verdict = self.ask()
         self.killed += f", then a verdict: {verdict['verdict']}"
         # If the new directory is in place, the verdict has nothing more to say.
         return [it for it in verdict["way_out"] if it["command"]] or rest

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 
 import pytest
+from support.ride_accidents import zero_offsets
 from support.rides import CARTS, FIRST, SECOND, copy, follow, swap, verdict_document, zero
 
 from cursus import layout
@@ -39,17 +40,25 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     assert find_offsets_step(steps)["without"] == said
 
 
-def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, capsys):
+def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, history, capsys):
+    zero_offsets(logs, history)  # billing now has only an earlier offset, and notify an exact one
+    assert run(["verdict", str(logs)]) == 5
+    out = capsys.readouterr().out
+    assert out.count("more records") == out.count("up to 15 more records") == 1
+    assert "restore offsets (step 5)" in out.splitlines()[-1]
+    assert (
+        f"up to {13 + 15} more" in find_offsets_step(verdict_document(logs)["way_out"])["without"]
+    )
+
+
+def test_a_recovery_that_loses_nothing_still_changes_offsets(logs, capsys):
     data = bytearray((logs / SECOND).read_bytes())
     data[1] ^= 1  # a length field, so no record is lost
     (logs / SECOND).write_bytes(data)
     assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
-    impact = out[out.index("Expected result") : out.index("Recovery steps")]
-    assert out.count(f"up to {13 + 15} more records") == 1
-    assert "Offsets can change" in impact
-    assert "Restore offsets (step 5)" in out.splitlines()[-1]
-    assert "redelivered" not in out.splitlines()[-1]
+    assert "Offsets can change" in out[out.index("Expected result") : out.index("Recovery steps")]
+    assert "reprocess" not in out
 
 
 @pytest.mark.parametrize("accident", ["older offsets", "rename", "conflict copy"])
@@ -96,7 +105,7 @@ def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     assert run(["verdict", str(logs), "--config", "broker.yaml"]) == 5
     lines = capsys.readouterr().out.splitlines()
     assert not [line for line in lines if "printf" in line and not line.startswith(" " * 9)]
-    _, recover, replace, _, _ = (line for line in lines if line.startswith(" " * 9))
+    _, recover, replace, _ = (line for line in lines if line.startswith(" " * 9))
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {replace}"], text=True)
     assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
     follow({"way_out": [{"command": recover}, {"command": replace}]})

@@ -45,7 +45,7 @@ def test_a_long_verdict_ends_with_its_answer_and_never_refers_to_itself(logs, ca
     out = capsys.readouterr().out
     assert out.splitlines()[-1] == (
         "REFUSES. In total: 5 records known to be lost. "
-        "Restore offsets (step 5), or consumers will reprocess records."
+        'Groups "billing", "notify" may miss records.'
     )
     assert "that `inspect-db verdict` prints" not in out
 

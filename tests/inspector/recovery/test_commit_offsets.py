@@ -1,0 +1,231 @@
+"""``recover --commit-offsets``: what it commits, what it leaves, and what released scripts see."""
+
+import json
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+from support.operator_site import make_names
+from support.operator_site import site as site
+from support.ride_accidents import zero_offsets
+from support.rides import SECOND, verdict_document, zero
+from support.rides import history as history
+from support.rides import logs as logs
+from support.running_applications import connect, damage, open_consumer
+
+from cursus.client import CursusError, sync
+from inspect_db.cli.program import run
+
+OPTION = "--commit-offsets"
+
+
+def take_printed_steps(site):
+    """Stop at the owner's step. Return what the commands have printed, and that step if any."""
+    printed = ""
+    for step in site.ask()["way_out_with_offsets"]:
+        if step["owner"]:
+            return printed, step
+        printed += site.run(step["command"]) if step["command"] else ""
+    return printed, None
+
+
+def read_offsets(site, *keys):
+    with ExitStack() as stack:
+        client = connect(stack, site)
+        return [client.committed(group, topic, 0) for group, topic in keys]
+
+
+def test_people_get_the_option_and_scripts_keep_the_step_of_the_owner(logs, capsys):
+    zero(logs / SECOND, 2, 6)
+    document = verdict_document(logs)
+    plain, committing = document["way_out"], document["way_out_with_offsets"]
+    assert OPTION not in json.dumps(plain)
+    assert [step["owner"] for step in plain] == [False] * 4 + [True] + [False] * 2
+    assert [step["owner"] for step in committing] == [False] * 6
+    assert committing[1]["command"] == plain[1]["command"] + f" {OPTION}"
+    for source in (logs, "built.db"):
+        assert run(["build", str(logs), "-o", "built.db"]) == 0
+        capsys.readouterr()
+        assert run(["verdict", str(source)]) == 5
+        out = capsys.readouterr().out
+        assert f"--allow-missing {OPTION}\n" in out
+        assert "cannot go back to read again" in " ".join(out.split())
+        assert "offset reset" not in out
+
+
+def test_without_offsets_the_verdict_has_no_option(site):
+    site.send("first", make_names("a", 3))
+    damage(site, "first", b"a1")
+    assert "inspect-db recover" in json.dumps(site.ask()["way_out"])
+    assert site.ask()["way_out_with_offsets"] == []
+    assert OPTION not in site.verdict("--all")
+
+
+@pytest.mark.slow
+def test_a_released_script_can_reset_groups_that_run_and_have_gone_on(site):
+    site.create("locked", partitions=2, auth_policy="acl", read_acl=["ann"], write_acl=["ann"])
+    site.send("first", make_names("a", 9))
+    site.send("locked", make_names("b", 3), partition=1)
+    site.commit("mail", "first", 5)
+    site.commit("idle", "first", 0)
+    site.commit("all", "first", 4, pattern="f*")
+    site.commit("secret", "locked", 0, 2)
+    damage(site, "first", b"a1")
+    printed, owners_step = take_printed_steps(site)
+    assert owners_step is None
+    assert 'Committed the offsets of "all", "mail", "secret".' in printed
+    assert "need a login" not in printed
+    assert "restore the consumer offsets" not in printed
+    assert read_offsets(site, ("mail", "first"), ("all", "first")) == [4, 3]
+    assert site.read("first", "mail --commit") == make_names("a", 9, 5)
+    assert len(site.read("first", "idle --commit")) == 8
+
+    (file,) = site.work.glob("*-salvage/positions.json")
+    reset = f"cursus offset reset --from {file} --topic first --execute --json 2>&1"
+    with ExitStack() as stack:
+        open_consumer(stack, site, "first", group="mail")
+        rows = json.loads(site.run(reset))
+        assert {(it["group"], it["old"], it["new"]) for it in rows} >= {
+            *(("all", 3, 3), ("idle", 8, 8), ("mail", 8, 8))
+        }
+
+        saved = file.read_text()
+        file.write_text(saved.replace('"offset": 3, "old_offset"', '"offset": 0, "old_offset"'))
+        assert "the recovery has committed a higher offset" in site.run(reset, (1,))
+
+        # Without the list, only a group that is exactly at the file's offsets is accepted.
+        file.write_text(saved)
+        file.with_name("committed-positions.json").unlink()
+        open_consumer(stack, site, "first", group="all")
+        refusals = site.run(reset, (1,))
+    assert "group mail: it is already past" in refusals
+    assert "group all:" not in refusals
+
+
+@pytest.mark.slow
+def test_offsets_beyond_the_end_of_a_log_stay_for_the_owner(site):
+    site.create("second")
+    site.send("first", make_names("a", 3))
+    site.send("second", make_names("b", 3))
+    site.back_up("old")
+    site.backups.clear()
+    site.send("first", make_names("a", 6, 3))
+    for group, topic, offset in (("ahead", "first", 6), ("slow", "first", 2), ("ok", "second", 2)):
+        site.commit(group, topic, offset)
+    site.put_back("old", "first")
+    printed, step = take_printed_steps(site)
+    assert 'Committed the offsets of "ok".' in printed
+    assert 'Did not commit offsets of "ahead", "slow"' in printed
+    assert 'offsets of "ahead", "slow" before' in step["text"]
+    keys = ("ahead", "first"), ("slow", "first"), ("ok", "second")
+    assert read_offsets(site, *keys) == [0, 0, 2]
+    assert site.read("second", "ok --commit") == ["b2"]
+    site.run(step["command"])
+    assert read_offsets(site, *keys) == [3, 2, 3]
+
+
+@pytest.mark.slow
+def test_an_earlier_offset_stays_for_the_owner(logs, history, tmp_path, capsys):
+    zero_offsets(logs, history)
+    assert run(["recover", str(logs), "-o", "new", OPTION, "--allow-missing"]) == 0
+    report = json.loads((tmp_path / "new-report.json").read_text())
+    announced = verdict_document(logs)["way_out_with_offsets"]
+    assert (report["committed_groups"], report["uncommitted_groups"]) == (["notify"], ["billing"])
+    (ours,), (theirs,) = (
+        [step for step in steps if step["owner"]] for steps in (report["steps"], announced)
+    )
+    assert (ours["text"], ours["without"]) == (theirs["text"], theirs["without"])
+    assert 'offsets of "billing" before' in ours["text"]
+    # The directory is not the result of a recovery without the option.
+    assert run(["recover", str(logs), "-o", "new", "--allow-missing"]) == 1
+    assert "the options have changed" in capsys.readouterr().err
+
+
+class Applications:
+    """A plain group, an exactly-once worker and a group of three, each restarted in a loop."""
+
+    def __init__(self, address):
+        self.address, self.is_ending = address, False
+        self.received = {"mail": [], "three": []}
+        self.runs = Counter()
+
+    def consume(self, client, group):
+        with sync.Consumer(client, "orders", group=group, until="end", commit=None) as orders:
+            while batch := orders.get_many(max_records=7):
+                orders.commit()  # first, so that only committed records are in the ledger
+                self.received[group] += [record.value.decode() for record in batch]
+
+    def transform(self, client, group):
+        with sync.Consumer(client, "orders", group=group, until="end", commit=None) as orders:
+            while batch := orders.get_many(max_records=7):
+                with client.transaction("worker", consumer=orders) as transaction:
+                    for record in batch:
+                        transaction.put("results", record.value)
+
+    def supervise(self, work, group):
+        while not self.is_ending:
+            with suppress(CursusError), sync.Client(self.address, reconnect_timeout=0) as client:
+                work(client, group)
+                self.runs[threading.current_thread()] += 1
+            time.sleep(0.05)
+
+    @contextmanager
+    def supervised(self):
+        programs = [
+            (self.consume, "mail"),
+            (self.transform, "once"),
+            *[(self.consume, "three")] * 3,
+        ]
+        self.threads = [threading.Thread(target=self.supervise, args=it) for it in programs]
+        self.is_ending = False
+        for thread in self.threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            self.is_ending = True
+            for thread in self.threads:
+                thread.join()
+
+    def await_runs(self):
+        """Wait until each program has begun and finished a run."""
+        goals, deadline = {it: self.runs[it] + 2 for it in self.threads}, time.monotonic() + 120
+        while any(self.runs[thread] < goal for thread, goal in goals.items()):
+            assert time.monotonic() < deadline, "an application does not go on"
+            time.sleep(0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("renumbers", [False, True])
+def test_applications_that_restart_during_the_steps_get_each_record_once(site, renumbers):
+    site.create("orders", partitions=3)
+    site.create("results")
+    site.send("first", make_names("a", 3))
+    site.run("systemctl start cursus")
+    applications, orders = Applications(site.environment["CURSUS_BROKER"]), make_names("o", 60)
+
+    def send(values):
+        with sync.Client(applications.address) as client:
+            for chunk in (values[:15], values[15:]):  # a recovery drops the commit markers
+                with client.transaction("shop") if renumbers else sync.Producer(client) as sender:
+                    for value in chunk:
+                        sender.put("orders", value, key=value)
+
+    send(orders[:30])
+    with applications.supervised():
+        applications.await_runs()
+    site.run("systemctl stop cursus")
+    damage(site, "first", b"a1")
+    with applications.supervised():
+        assert take_printed_steps(site)[1] is None
+        applications.await_runs()
+        send(orders[30:])
+        applications.await_runs()
+        (file,) = site.work.glob("*-salvage/positions.json")
+        site.run(f"cursus offset reset --from {file} --execute")
+    positions = json.loads(file.read_text())["positions"]
+    assert any(it["offset"] != it["old_offset"] for it in positions) == renumbers
+    for received in (*applications.received.values(), site.read("results")):
+        assert Counter(received) == Counter(orders)

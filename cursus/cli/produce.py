@@ -189,10 +189,11 @@ def produce(
 
     With --jsonl, the command stops before an event if its aggregate has a different event with that
     version. This check can take one request for each aggregate. If the topic's ACL does not let you
-    read, the command only warns.
+    read, the command only warns. It also only warns if an earlier line has that version, as in a
+    copy of a topic in which a writer has lost a race. The aggregate then keeps the first event.
 
-    The exit code is 1 after such an event or if the broker rejected records, 3 if the outcome of
-    some records is unknown, and 128 plus the signal number after a signal. In these cases, the
+    The exit code is 1 after a stop at an event or if the broker rejected records, 3 if the outcome
+    of some records is unknown, and 128 plus the signal number after a signal. In these cases, the
     command prints how many records were accepted, and the line from which to continue. With
     `--acks 0`, the broker sends no response, so the exit code can be 0 although it rejected
     records.
@@ -427,12 +428,16 @@ class RecordSender:
 
             self._event_checker = EventChecker(self._client, self._renumbering)
         first_line = self._sent_count + len(self._empty_lines) + 1
-        checked, conflict = await self._event_checker.prepare(routed, first_line)
-        await self._put(checked)
-        await self._producer.flush()
-        await self._event_checker.confirm()
-        if conflict is not None:
-            raise conflict
+        for part in await self._event_checker.split(list(routed), first_line):
+            checked, conflict = await self._event_checker.prepare(part, first_line)
+            await self._put(checked)
+            await self._producer.flush()
+            await self._event_checker.confirm()
+            if conflict is not None:
+                raise conflict
+            if self._failed:
+                return
+            first_line += len(part)
 
     def _route(self, item: InputRecord | None) -> InputRecord | None:
         """Apply the topic and the partition of the command line."""

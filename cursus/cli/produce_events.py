@@ -4,6 +4,10 @@ A broker stores a published event whose version is *taken*, but does not add it 
 (``cursus.broker.partition.event_versions``). So the command compares each such event with the
 stored one before it sends it. The input is checked in *chunks*, and need not fit into memory.
 
+A copy of a log also has the events that lost a race there. Each follows the line that took its
+version, so it conflicts with the input itself, and not with what the broker had. It is sent, and
+the aggregate ignores it, as in the original.
+
 A read for each aggregate would be slow. While the log grows only by the command's own records, the
 versions that it has seen remain valid, and an empty topic needs no reads at all. If the log has
 grown by more, another writer may have won a race, so the chunk is compared again after it was sent.
@@ -13,8 +17,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
@@ -68,6 +73,17 @@ class _Topic:
         self.versions: dict[bytes, int] = {}
         self._has_all_keys = True
         self._has_warned = False
+        #: The last run of consecutive versions that the input has had for each aggregate.
+        self._input_versions: dict[bytes, range] = {}
+
+    def note_input(self, key: bytes, version: int) -> bool:
+        """Remember the version of a line, and return whether an earlier line had it."""
+        run = self._input_versions.get(key)
+        if run is None or version > run.stop:
+            self._input_versions[key] = range(version, version + 1)
+        elif version == run.stop:
+            self._input_versions[key] = range(run.start, version + 1)
+        return run is not None and version in run
 
     async def has_other_records(self) -> bool:
         """Has another writer added records since the last call? If so, forget the versions."""
@@ -207,8 +223,9 @@ class _Renumberer:
 
 
 class EventChecker:
-    """Checks the chunks of one run. Call :meth:`prepare`, send the result, and :meth:`confirm`.
+    """Checks the chunks of one run.
 
+    Call :meth:`split`. For each part, call :meth:`prepare`, send the result, and :meth:`confirm`.
     With a ``renumbering``, an event that the broker already has is left out.
     """
 
@@ -219,7 +236,32 @@ class EventChecker:
         self._renumberers: dict[_Topic, _Renumberer] = {}
         #: The events of the last chunk that the broker did not have.
         self._new_events: dict[_Topic, list[_Event]] = {}
-        self._new_count = self._stored_count = 0
+        #: The lines of the last chunk that have the key and the version of an earlier line.
+        self._repeating_lines: set[int] = set()
+        self._new_count = self._stored_count = self._ignored_count = 0
+
+    async def split(
+        self, chunk: Sequence[InputRecord | None], first_line: int
+    ) -> list[Sequence[InputRecord | None]]:
+        """Cut the chunk wherever an aggregate goes on after a repeated version.
+
+        The broker refuses a batch in which a new version follows an event that has lost a race.
+        """
+        if self._renumbering is not None:  # that leaves out repeated versions
+            return [chunk]
+        by_topic = await self._find_events(dict(enumerate(chunk, first_line)))
+        events = [(event, topic) for topic, its_events in by_topic.items() for event in its_events]
+        self._repeating_lines.clear()
+        repeated: set[tuple[_Topic, bytes]] = set()
+        starts = [0]
+        for (line, key, version, _), topic in sorted(events):
+            if topic.note_input(key, version):
+                self._repeating_lines.add(line)
+                repeated.add((topic, key))
+            elif (topic, key) in repeated:
+                starts.append(line - first_line)
+                repeated.clear()
+        return [chunk[start:stop] for start, stop in pairwise([*starts, len(chunk)])]
 
     async def prepare(
         self, chunk: Iterable[InputRecord | None], first_line: int
@@ -249,6 +291,8 @@ class EventChecker:
                 self._stored_count += 1
                 if self._renumbering is not None:
                     lines[line] = None
+            elif line in self._repeating_lines:
+                self._ignored_count += 1
             else:
                 text = f"{_describe_conflict(topic, event)}, so this line was not sent"
                 conflict = LineRefusedError(f"{text}. {MERGE_EVENTS_ADVICE}")
@@ -302,6 +346,12 @@ class EventChecker:
         stored = format_quantity(self._stored_count, "event")
         for renumberer in self._renumberers.values():
             renumberer.print_warnings()
+        if self._ignored_count:
+            print_message(
+                f"warning: sent {format_quantity(self._ignored_count, 'line')} with the version of "
+                "an earlier line, but with other content. An aggregate ignores such an event, but "
+                "consumers get it"
+            )
         if self._renumbering is None:
             if self._stored_count:
                 print_message(

@@ -7,7 +7,7 @@ from server.running import RunningBroker
 
 from cursus.cli import input as cli_input
 from cursus.cli.produce_events import EventChecker
-from cursus.client import EventStore
+from cursus.client import EventStore, sync
 
 
 def lines(*events):
@@ -30,17 +30,48 @@ def consumed(cursus, *options):
 
 
 @pytest.mark.parametrize("chunk_bytes", [50, 1 << 16])
-@pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "earlier line"])
-def test_a_different_event_ends_the_input(produce, cursus, monkeypatch, is_stored, chunk_bytes):
+def test_a_different_event_ends_the_input(produce, cursus, monkeypatch, chunk_bytes):
     monkeypatch.setattr(cli_input, "_CHUNK_BYTES", chunk_bytes)
-    first, rest = ["ann 1 a", "ann 2 b"], ["bob 1 c", "ann 2 other", "bob 2 d"]
-    if is_stored:
-        assert produce(*first) == (0, b"", "")
-    result = produce(*rest) if is_stored else produce(*first, *rest)
-    line = 2 if is_stored else 4
+    assert produce("ann 1 a", "ann 2 b") == (0, b"", "")
+    result = produce("bob 1 c", "ann 2 other", "bob 2 d")
     assert (result.status, consumed(cursus)) == (1, ["a", "b", "c"])
-    assert result.err.startswith(f"error: line {line}: aggregate ann of topic t has a different")
-    assert result.err.endswith(f"has not confirmed is line {line}\n")
+    assert result.err.startswith("error: line 2: aggregate ann of topic t has a different")
+    assert result.err.endswith("has not confirmed is line 2\n")
+
+
+@pytest.mark.parametrize(
+    "before", [["ann 3 c"], ["ann 1 a", "ann 3 c"], ["ann 3 c", "ann 3 lost", "ann 4 d"]]
+)
+def test_other_versions_in_the_input_do_not_excuse_a_conflict(produce, cursus, before):
+    produce("ann 1 a", "ann 2 b")
+    result = produce(*before, "ann 2 other")
+    assert result.status == 1
+    assert f"error: line {len(before) + 1}: aggregate ann of topic t has a different" in result.err
+    assert "other" not in consumed(cursus)
+
+
+@pytest.mark.parametrize("chunk_bytes", [50, 130, 1 << 16])
+def test_a_log_with_lost_races_can_be_copied_repeatedly(
+    broker, produce, cursus, monkeypatch, chunk_bytes
+):
+    monkeypatch.setattr(cli_input, "_CHUNK_BYTES", chunk_bytes)
+    log = ["ann 1 a", "ann 2 b", "ann 2 X", "bob 1 c", "ann 3 d", "ann 1 Y", "bob 1 Z"]
+    grown = [*log, "ann 4 e", "bob 2 f"]
+    for events in (log, log, grown):
+        result = produce(*events)
+        assert result.status == 0, result.err
+        assert "sent 3 lines with the version of an earlier line" in result.err
+    assert "".join(consumed(cursus)) == "abXcdYZ" * 3 + "ef"
+    with sync.Client(f"127.0.0.1:{broker.port}") as client:
+        store = sync.EventStore(client, "t")
+        values = [b"".join(it.value for it in store.read(key).events) for key in ("ann", "bob")]
+    assert values == [b"abde", b"cf"]
+
+
+def test_an_identical_line_is_no_lost_race(produce):
+    result = produce("ann 1 a", "ann 1 a", "ann 2 b")
+    assert result.status == 0
+    assert "earlier line" not in result.err
 
 
 def test_an_interrupted_send_can_be_repeated(produce, cursus):
@@ -50,7 +81,8 @@ def test_an_interrupted_send_can_be_repeated(produce, cursus):
     assert "already had 2 events" in result.err
 
 
-def test_a_writer_that_wins_a_race_is_noticed(produce, monkeypatch):
+@pytest.mark.parametrize("rest", [[], ["ann 1 lost", "ann 2 next"]])
+def test_a_writer_that_wins_a_race_is_noticed(produce, cursus, monkeypatch, rest):
     prepare = EventChecker.prepare
 
     async def prepare_and_lose(checker, *arguments):
@@ -59,8 +91,9 @@ def test_a_writer_that_wins_a_race_is_noticed(produce, monkeypatch):
         return result
 
     monkeypatch.setattr(EventChecker, "prepare", prepare_and_lose)
-    result = produce("bob 1 a", "ann 1 ours")
+    result = produce("bob 1 a", "ann 1 ours", *rest)
     assert result.status == 1
+    assert "next" not in consumed(cursus)
     assert "line 2: aggregate ann" in result.err
 
 

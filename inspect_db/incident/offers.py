@@ -39,6 +39,7 @@ from inspect_db.check.assessment import Impact, Offer
 from inspect_db.check.steps import PlannedStep, compose_text
 from inspect_db.incident import offset_mapping, output_folder, replacement
 from inspect_db.incident.damage import Damage
+from inspect_db.incident.early_expiry import warn_of_missed_records
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
@@ -102,7 +103,7 @@ def list_offers(
         # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
-    final_plan = installed.plan if installed else directory.plan
+    final = installed_directory if installed else directory
     passed_backups = [backup for backup in directory.backups if backup.source is not None]
     for comparison in sort_newest_first(directory.backup_comparisons):
         backup = comparison.backup
@@ -120,9 +121,7 @@ def list_offers(
                 leftovers = [
                     item for item in leftovers if not _is_fully_recoverable(item, recoverable)
                 ]
-            yield from (
-                _offer_leftover(item, final_plan, context, backup_number) for item in leftovers
-            )
+            yield from (_offer_leftover(item, final, context, backup_number) for item in leftovers)
     for name, change in directory.scrub.backup_changes.items():
         text = (
             f"Check the disk of the backups, and make a new one. {name} no longer matches its "
@@ -338,7 +337,7 @@ def _offer_whole_salvage(
 
 
 def _offer_leftover(
-    item: Leftover, plan: Plan, context: CommandContext, backup_number: int
+    item: Leftover, directory: DirectorySalvage, context: CommandContext, backup_number: int
 ) -> Offer:
     """Offer the command that saves one leftover, or registers its group."""
     command: str | None = None
@@ -352,7 +351,8 @@ def _offer_leftover(
             advice = _ADVICE_FOR_PRECEDING if item.precedes_log else _ADVICE[item.kind]
         except output_folder.NoOutputDirectory as error:
             advice = f"{error} {RERUN_FOR_COMMAND}"
-        advice = " ".join([*_list_warnings(item, plan, context), advice])
+        warnings = _list_warnings(item, directory.plan, context)
+        advice = " ".join([*warnings, *warn_of_missed_records(directory, item), advice])
     text = f"{_ACTIONS.get(item.kind, _SAVE_RECORDS)} {item}. {advice}"
     return Offer(
         kind=item.kind,

@@ -386,7 +386,9 @@ def test_a_group_gets_the_records_that_it_missed_before_a_repair():
     first, last = re.search(r'"billing" \(offsets (\d+) to (\d+) of orders/0\)', said).groups()
     with serving("log") as client:
         variables = {"partition": "0", "first": first, "last": last}
-        shell(*commands("Deliver records that a group has missed"), **variables)
+        lines = commands("Deliver records that a group has missed")
+        wanted = ("cursus consume", "cursus produce --jsonl")
+        shell(*(it for it in lines if it.startswith(wanted)), **variables)
         assert len(billed) < 55
         assert sorted(billed + bill(client)) == list(range(5, 60))
 

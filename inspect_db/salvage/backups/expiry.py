@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
@@ -105,6 +106,15 @@ def find_expiry(
         retention_is_off=has_no_size_limit and not has_age_limit,
         has_only_age_limit=has_no_size_limit and has_age_limit,
     )
+
+
+def may_have_changed_limits(earlier: TopicDefinition | None, now: TopicDefinition | None) -> bool:
+    """May the topic have had other retention limits since its ``earlier`` definition?"""
+    if earlier is None or now is None:
+        return False
+    get_limits = attrgetter("retention_hours", "retention_bytes", "cleanup_policy")
+    is_unknown = _find_limits(earlier, now, None) is None
+    return is_unknown or get_limits(earlier.policy) != get_limits(now.policy)
 
 
 def _find_limits(

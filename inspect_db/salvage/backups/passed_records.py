@@ -60,6 +60,20 @@ class EarlierReads:
             offsets.append(self._last_commits[gap])
         return max([part.first, *offsets])
 
+    def find_first_unread_under_retention(
+        self, comparison: Comparison, group: str, key: PartitionKey
+    ) -> int:
+        """Return the first offset of a backup that retention may have taken before the group.
+
+        Retention can run many times, so a later commit can follow a jump. But a consumer jumps only
+        to the base of a segment, so it has read up to any commit before the next base.
+        """
+        log = comparison.backup.plan.partitions[key].log
+        first = max(log.log_start, self._get_offset_in_backup(comparison, group, key))
+        bases = (scan.segment.base for scan in log.segments)
+        next_base = min((base for base in bases if base > first), default=log.log_end)
+        return max([first, *self._list_commits_below(group, key, next_base)])
+
     def find_gap_end(self, key: PartitionKey, part: FilledRange) -> int | None:
         """Return the base of the segment after ``part``, if the part lies between segments."""
         partition = self._plan.partitions.get(key)

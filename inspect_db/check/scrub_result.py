@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding
 from cursus.formats.recovery.salvage_report import Difference, LostKeys, Salvaged
@@ -27,6 +28,15 @@ class Compared(msgspec.Struct, frozen=True):
     backup_path: str = msgspec.field(name="copy")
     compared: int
     unchecked: int
+
+
+class Divergence(msgspec.Struct, frozen=True):
+    """From ``offset`` on, a backup's log has another history, whose records are no differences."""
+
+    topic: str
+    partition: int
+    offset: int
+    backup_path: str = msgspec.field(name="copy")
 
 
 class SnapshotDifference(msgspec.Struct, frozen=True):
@@ -65,6 +75,7 @@ class Scrub:
 
     comparisons: list[Compared] = field(default_factory=list)
     differences: list[Difference] = field(default_factory=list)
+    divergences: list[Divergence] = field(default_factory=list)
     lost_keys: list[LostKeys] = field(default_factory=list)
     #: The offsets of the lost records that a recovery restores, by partition and backup.
     restored: dict[PartitionKey, dict[str, list[int]]] = field(default_factory=dict)
@@ -107,6 +118,19 @@ class Scrub:
             yield text + _describe_more(len(replaced) - 1, "more record")
         if snapshots := self.snapshot_differences:
             yield snapshots[0].describe() + _describe_more(len(snapshots) - 1, "more snapshot")
+
+    def describe_count(self, item: Compared) -> str:
+        """Say how many records were compared with a backup, and with what result."""
+        places = [
+            f"{it.topic}/{it.partition} from offset {it.offset}"
+            for it in self.divergences
+            if it.backup_path == item.backup_path
+        ]
+        result = ", and none differs" if item.compared and not self.differences else ""
+        if places:
+            result = f", which has other records in {join_first(places)}"
+        count = format_quantity(item.compared, "application record")
+        return f"Compared {count} with {item.backup_path}{result}."
 
     def describe_snapshot_counts(self) -> Iterator[str]:
         """Say how many snapshots were compared with each backup, if the directory has any."""

@@ -29,6 +29,7 @@ The JSON format is stable::
      "comparisons": [{"copy", "compared", "unchecked"}],
      "differences": [{"topic", "partition", "offset", "path", "position", "copy", "replaced",
                       "reason"}],
+     "divergences": [{"topic", "partition", "offset", "copy"}],
      "snapshot_comparisons": [{"copy", "compared", "unchecked"}],
      "snapshot_differences": [{"topic", "partition", "aggregate", "version", "path", "position",
                                "copy", "withdrawn"}],
@@ -372,6 +373,7 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
             for name in (
                 "comparisons",
                 "differences",
+                "divergences",
                 "lost_keys",
                 "snapshot_comparisons",
                 "snapshot_differences",
@@ -489,7 +491,7 @@ def _format_assessed(
     # comparison that found no difference would only distract.
     if judgement.scrub.has_findings:
         before_steps = comparison + before_steps
-    elif everything or not assessment.incidents:
+    elif everything or judgement.scrub.divergences or not assessment.incidents:
         after_steps = comparison + after_steps
     yield from text.format_assessment(
         assessment,
@@ -568,11 +570,7 @@ def _describe_scrub(scrub: Scrub, log_dir: str, remedy: str, *, everything: bool
         yield Command(f"      inspect-db salvage {quote(log_dir)} -o saved{backups}")
         yield from (f"  {line}" for line in _AFTER_SAVING_BOTH)
     for item in scrub.comparisons:
-        equal = ", and none differs" if item.compared and not scrub.differences else ""
-        yield (
-            f"  Compared {format_quantity(item.compared, 'application record')} with "
-            f"{safe_text(item.backup_path)}{equal}."
-        )
+        yield f"  {safe_text(scrub.describe_count(item))}"
         if item.unchecked:
             unchecked = format_quantity(item.unchecked, "application record")
             yield f"  Not compared: {unchecked}, newer than this backup or not in it."

@@ -51,7 +51,7 @@ from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference,
 from cursus.formats.segment.record_checksums import Slot
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
-from inspect_db.check.scrub_result import Compared, Scrub
+from inspect_db.check.scrub_result import Compared, Divergence, Scrub
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.lost_keys import find_lost_records
@@ -114,12 +114,23 @@ def scrub(
                 result,
             )
     for comparison in comparisons:
+        result.divergences += _list_divergences(comparison, is_selected)
         compare_snapshots(comparison, is_selected, result)
         if change := find_backup_change(comparison.backup.plan.findings):
             result.backup_changes[comparison.backup.name] = change
         elif is_intact(comparison.backup.evidence):
             result.verified_backups.append(comparison.backup.name)
     return result
+
+
+def _list_divergences(
+    comparison: Comparison, is_selected: Callable[[str], bool]
+) -> Iterator[Divergence]:
+    """Yield where the application logs part, also those that differ from their first record."""
+    for key in sorted(comparison.shared_keys):
+        is_wanted = key[0] != _INTERNAL and is_selected(key[0])
+        if is_wanted and (offset := comparison.compare(key).diverged_at) is not None:
+            yield Divergence(*key, offset, comparison.backup.name)
 
 
 # -- records that differ -------------------------------------------------------------------

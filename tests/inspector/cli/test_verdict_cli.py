@@ -111,7 +111,8 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     assert list(document) == [
         "log_dir", "as_of", "verdict", "in_use", "release", "checked_records", "unchecked_records",
         "steps", "actions", "findings",
-        "comparisons", "differences", "lost_keys", "snapshot_comparisons", "snapshot_differences",
+        "comparisons", "differences", "divergences", "lost_keys",
+        "snapshot_comparisons", "snapshot_differences",
         "incidents", "impact", "way_out", "incomplete_transactions", "way_out_with_offsets",
         "data_may_be_missing", "offers",
     ]  # fmt: skip

@@ -77,11 +77,13 @@ def command(
     """
     from cursus.console.terminal import Command
     from inspect_db import sources
-    from inspect_db.incident import verdict
+    from inspect_db.incident import restoring, verdict
 
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta
+    if len(log_dir) == 1:
+        restoring.refuse_missing_directory(log_dir[0], meta.get(options.SETTINGS, {}), fill_from)
     with sources.open_source(log_dir) as source:
         if source.kind == "database":
             options.reject_check_options()

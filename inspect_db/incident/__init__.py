@@ -6,6 +6,7 @@ again only if records may be lost.
 Start with ``assess``. ``causes`` words the incidents, ``damage`` and ``group_offsets`` find
 what it has done to logs and groups, and ``planner`` chooses the recovery steps, which ``way_out``
 writes and ``step_order`` arranges. ``repair`` explains the short way that backups can allow.
-``offers`` adds optional steps, which a person must decide on. ``verdict`` prints all of them, after
-``brief`` has chosen the figures and findings that apply.
+``offers`` adds optional steps, which a person must decide on, and ``restoring`` those for a backup
+or an empty directory. ``verdict`` prints all of them, after ``brief`` has chosen the figures and
+findings that apply.
 """

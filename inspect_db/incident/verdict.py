@@ -75,7 +75,7 @@ from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.judgement import Judgement, judge, open_and_check
 from inspect_db.check.scrub_result import Scrub, describe_difference, describe_loss
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, conflicts, host_checks, retention, text
+from inspect_db.incident import causes, conflicts, host_checks, restoring, retention, text
 from inspect_db.sources import Source
 
 EXIT_CODES: Final[Mapping[str, int]] = {
@@ -197,6 +197,9 @@ def assess_plan(
         behind_copy=behind_backup,
         scrub=scrub,
     )
+    judgement = restoring.add_notice(
+        judgement, evidence.location, plan, settings, config_file, fill_from
+    )
     return _drop_requests_for_backups(judgement) if fill_from else judgement
 
 
@@ -220,7 +223,7 @@ def compute_assessment(
     result, *_ = assess_safely(
         evidence, plan, config, settings={}, fill_from=(), is_from_archive=evidence.location.is_copy
     )
-    return result
+    return restoring.drop_start_of_backup(result, evidence.location, plan, settings={})
 
 
 def assess_safely(
@@ -465,8 +468,9 @@ def _format_assessed(
         if item.kind in host_checks.KINDS and item.command not in step_commands
     ]
     overdue = [item for item in judgement.offers if item.kind == retention.KIND]
+    with_own_section = {*host_checks.KINDS, *restoring.KINDS, retention.KIND}
     optional_steps: Sequence[Offer] = [
-        item for item in judgement.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
+        item for item in judgement.offers if item.kind not in with_own_section
     ]
     findings = judgement.findings
     notes: Sequence[str] = ()
@@ -493,6 +497,7 @@ def _format_assessed(
         before_steps = comparison + before_steps
     elif everything or judgement.scrub.divergences or not assessment.incidents:
         after_steps = comparison + after_steps
+    yield from restoring.format_notices(judgement.offers)
     yield from text.format_assessment(
         assessment,
         everything=everything,

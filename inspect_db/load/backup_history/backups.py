@@ -14,10 +14,11 @@ from dataclasses import dataclass
 
 from cursus import layout
 from cursus.evidence.fs.files import names_in
-from cursus.formats.recovery.series_names import STATE_NAME, parse_name, parse_old_series_name
+from cursus.formats.recovery.series_names import STATE_NAME, parse_name
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.load.options import BuildError
+from inspect_db.sources.series import list_series
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +83,5 @@ def _expand_path(user_path: str) -> list[Backup]:
 
 def _list_series(folder: str) -> Iterator[Backup]:
     """Yield the backups of a series, and those of the earlier series that it has set aside."""
-    for name in sorted(names_in(folder)):
-        path = os.path.join(folder, name)
-        if member := parse_name(name):
-            yield Backup(path, member.time, folder)
-        elif parse_old_series_name(name) and os.path.isdir(path) and not os.path.islink(path):
-            with suppress(FileNotFoundError):
-                yield from _list_series(path)
+    for path, member in list_series(folder):
+        yield Backup(path, member.time, os.path.dirname(path))

@@ -15,6 +15,7 @@ from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS
 from cursus.formats.recovery.series_names import Grade, parse_name
+from cursus.replay.checks.repeated_records import RECORDS_REPEATED
 from cursus.replay.verdict_text import format_location
 
 _MAX_ROWS: Final = 20
@@ -42,6 +43,8 @@ def format_refusal(request: Request, result: Result) -> Iterator[str]:
             series = request.settings.get("backup_series_dir")
             if series and not any(is_inside(series, it) for it in request.sources):
                 yield f"To search your series too, first add: --from {quote(series)}"
+        elif any(item.code == RECORDS_REPEATED for item in repair.damage):
+            yield "A repair keeps all offsets, so only a recovery can leave out repeated records."
         else:
             yield "A repair cures only records that have checksums, and no other files than logs."
     verdict = _format_verdict(request, result)

@@ -19,6 +19,7 @@ from cursus.evidence.repair.lost_records import (
 from cursus.evidence.repair.originals import OriginalsSearch, RecordRange, RepairedLog
 from cursus.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.repeated_records import find_resent_records, report_repeats
 from cursus.replay.clean_stop import may_checkpoints_lag
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.losses import select_damage
@@ -126,11 +127,23 @@ def check_repair(
     without_gaps, offset_gaps = separate_gaps(plan)
     damage = select_damage(without_gaps.findings)
     damage += (it for it in without_gaps.findings if it.effect == "unknown" and it.step)
+    if not damage:
+        damage += _report_resent_records(view, plan, originals.logs)
     gaps = [
         RecordRange((it.topic, it.partition), it.first_offset, it.last_offset, records=0)
         for it in offset_gaps
     ]
     return Repair(originals, view, plan, damage, _merge_ranges([*gaps, *originals.left_lost]))
+
+
+def _report_resent_records(
+    view: Evidence, plan: Plan, logs: Sequence[RepairedLog]
+) -> Iterator[Finding]:
+    """A broker can have run on a short log, and taken a retry of its lost records for new ones."""
+    for key in dict.fromkeys(it.key for it in logs if it.was_short):
+        paths = (it.entry.path for it in logs if it.was_short and it.key == key)
+        log = plan.partitions[key].log
+        yield from report_repeats(log, find_resent_records(view, log, paths))
 
 
 def _merge_ranges(ranges: Iterable[RecordRange]) -> list[RecordRange]:

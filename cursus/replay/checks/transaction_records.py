@@ -136,6 +136,8 @@ class TransactionIndex:
         #: The lowest epoch of a regular commit, for each ID that the journal has. Only the builder
         #: fills this.
         self.first_epochs: dict[bytes, int] = {}
+        #: The offsets of records that the log has again later. See ``repeated_records``.
+        self.repeated_offsets: list[int] = []
         #: Only if another log is damaged: all records of transactions, so that the inspector finds
         #: the other parts of the damaged ones without a second scan. The elements of the first
         #: list have the same ``ids``. The second has the records before the end of a batch.

@@ -307,7 +307,7 @@ class Log:
         return extents
 
     def withdraw_copies(self, *, superseded: Sequence[int], lost: Sequence[int]) -> None:
-        """Remove added records again. The ``superseded`` offsets then count as compacted."""
+        """Remove records from the log. The ``superseded`` offsets then count as compacted."""
         extents, _ = self.split_at(superseded)
         self._compacted_gaps += [
             Gap(start, stop - 1, "compacted") for start, stop in list_offset_spans(extents)

@@ -25,8 +25,8 @@ from typing import Final
 import numpy as np
 
 from cursus import layout
-from cursus.formats.record import Record
 from cursus.formats.segment.columns import RecordColumns, from_records
+from cursus.replay.checks.repeated_records import identify
 from inspect_db.salvage.reading import blocks
 from inspect_db.salvage.reading.extents import Extents
 from inspect_db.salvage.reading.log import Log
@@ -59,6 +59,13 @@ def withdraw_overtaken_copies(log: Log, known_end: int = 0) -> Overtaken:
     return result
 
 
+def withdraw_repeated_records(log: Log) -> None:
+    """Remove the log's own records that a start has written again while their segment was away."""
+    partition = log.plan.partitions.get(log.key)
+    if partition and (offsets := partition.transactions.repeated_offsets):
+        log.withdraw_copies(superseded=offsets, lost=())
+
+
 def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken) -> None:
     """Add the ``copies`` that the ``later`` records have overtaken to ``result``."""
     sequences, versions = _find_highest(log, copies)
@@ -68,22 +75,16 @@ def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken
     first_reused: dict[bytes, int] = {}
     for columns in _read_columns(log, later):
         for record in _select_reusing(columns, sequences, versions).records():
-            resent.add(_identify(record))
+            resent.add(identify(record))
             if 0 < record.aggregate_version <= versions.get(record.key, 0):
                 first_reused.setdefault(record.key, record.aggregate_version)
     for _, record in log.read_records(copies) if resent else ():
         reuses_version = record.aggregate_version >= first_reused.get(record.key, 1 << 64)
-        if (record.sequence or reuses_version) and _identify(record) in resent:
+        if (record.sequence or reuses_version) and identify(record) in resent:
             result.resent.append(record.offset)
         elif reuses_version:
             result.events.append(record.offset)
             log.overtaken_aggregates.add(os.fsdecode(record.key))
-
-
-def _identify(record: Record) -> tuple[object, ...]:
-    """Return what two records have in common if a producer has sent the same one twice."""
-    sender = (record.producer_id, record.epoch, record.sequence)
-    return *sender, record.key, record.aggregate_version, record.payload
 
 
 def _find_highest(

@@ -65,6 +65,7 @@ from cursus.storage.log.segment_files import (
     create_segment,
     open_segment,
 )
+from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log.truncation import drop_tail, make_writable
 from cursus.storage.log_settings import LogSettings
 
@@ -474,6 +475,8 @@ class PartitionFiles:
         active = self._active
         assert active is not None
         size = size_below_offset(self.fs, self.paths, self.extent(), target_base, offset)
+        listing = SegmentListing(self.fs, self.paths)
+        lost_bases = listing.find_index_bases(target_base, self._bases[-1], known=self._bases)
         self.truncations += 1
         with self._broken_on_error():
             self._sync_log(active)
@@ -484,12 +487,15 @@ class PartitionFiles:
             self._checksums.close()
             for base in (target_base, *later_bases):
                 cut_slots(self.fs, paths, base, offset)
+            for base in lost_bases:  # a new segment can get this base offset
+                cut_slots(self.fs, paths, base, base)
+                discard(self.fs, paths.index(base))
             self._active = None
             self._guard.release()
             active.close()
             try:
                 drop_tail(
-                    self.fs, self.paths, list(later_bases), target_base, size, self._forget_segment
+                    self.fs, paths, listing, later_bases, target_base, size, self._forget_segment
                 )
                 self._active = self._reopen_segment(target_base)
                 self._watch(self._active)

@@ -91,8 +91,8 @@ def retain(
             _make_read_only(fs, paths, base)  # also for the closed segments that remain
             if number < len(limits) and (below is None or base < below):
                 markers = listing.find_markers(base)
-                lost_indexes = listing.find_indexes(bases[number - 1] + 1 if number else 0, base)
-                remove_segment(fs, paths, base, note_removal, markers, lost_indexes)
+                lost = listing.find_index_bases(bases[number - 1] + 1 if number else 0, base)
+                remove_segment(fs, paths, base, note_removal, markers, lost)
     except OSError as error:
         failure = error
     count = len(removed_bases)
@@ -110,12 +110,12 @@ def remove_segment(
     base: int,
     on_removed: Callable[[int], None],
     markers: Iterable[str] = (),
-    lost_indexes: Iterable[str] = (),
+    lost_bases: Iterable[int] = (),
 ) -> None:
     """Remove one segment from the log, then free its space. Raises ``OSError``.
 
-    ``lost_indexes`` are the paths of the indexes that lost segments have left before this one. They
-    have shown the loss until now, when the lost records would have expired too.
+    ``lost_bases`` name the lost segments before this one. Their indexes have shown the loss until
+    now, when the lost records would have expired too.
     """
     log = paths.log(base)
     index = paths.index(base)
@@ -142,8 +142,9 @@ def remove_segment(
         fs.unlink(layout.deleted_file_name(index))
     if has_log:
         fs.unlink(layout.deleted_file_name(log))
-    for path in lost_indexes:
-        fs.unlink(path)
+    for lost in lost_bases:
+        discard(fs, paths.checksums(lost))
+        fs.unlink(paths.index(lost))
     fs.sync_directory(paths.directory)
 
 

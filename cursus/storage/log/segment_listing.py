@@ -8,6 +8,7 @@ offset has a fixed width in a name, which lets a binary search find them.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 
 from cursus import layout
 from cursus.layout import FileKind, ParsedName
@@ -39,14 +40,13 @@ class SegmentListing:
         suffix = layout.compacting_file_name("")
         return [self._paths.file(name) for name in names if name.endswith(suffix)]
 
-    def find_indexes(self, start: int, end: int) -> list[str]:
-        """Return the paths of the indexes with a base offset from ``start`` to before ``end``."""
+    def find_index_bases(self, start: int, end: int, known: Iterable[int] = ()) -> list[int]:
+        """Return the bases of the indexes from ``start`` to before ``end``, if not ``known``."""
         low, high = (layout.segment_index(self._paths.partition, base) for base in (start, end))
-        return [
-            self._paths.file(name)
-            for name in self._find_between(low, high)
-            if self._classify(name).kind is FileKind.SEGMENT_INDEX
-        ]
+        skipped = {layout.segment_index(self._paths.partition, base) for base in known}
+        names = (it for it in self._find_between(low, high) if it.endswith(".index"))
+        files = (self._classify(it) for it in names if it not in skipped)
+        return [it.base or 0 for it in files if it.kind is FileKind.SEGMENT_INDEX]
 
     def _find_with_suffix(self, name: str) -> list[str]:
         return self._find_between(f"{name}.", f"{name}/")  # "/" is the character after "."

@@ -11,7 +11,7 @@ Source: docs/spec/segments.md, section 15.
 from __future__ import annotations
 
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
 from cursus.storage.log.segment_files import PartitionPaths
@@ -21,7 +21,8 @@ from cursus.storage.log.segment_listing import SegmentListing
 def drop_tail(
     fs: FileSystem,
     paths: PartitionPaths,
-    later_bases: list[int],
+    listing: SegmentListing,
+    later_bases: Sequence[int],
     target: int,
     size: int,
     on_removed: Callable[[int], None],
@@ -32,7 +33,6 @@ def drop_tail(
     ``on_removed`` is called with the base offset of each removed segment. The index and the markers
     of the target are also removed. After an ``OSError``, the log may be shorter, but has no gap.
     """
-    listing = SegmentListing(fs, paths)
     for base in reversed(later_bases):
         log = paths.log(base)
         index = paths.index(base)

@@ -32,6 +32,8 @@ EVIDENCE: Final = "the evidence"
 #: These have keys and payloads, or the times of records, so they are as private as ``records``.
 _LIKE_RECORDS: Final = ("staged_records", "appends")
 _OF_BACKUPS: Final = ("history_backups", "history_gaps", "_backup_files")
+#: This has the same steps and paths as ``way_out``, so it is as private as that table.
+_LIKE_WAY_OUT: Final = "way_out_with_offsets"
 #: Internal tables that summarise listed tables.
 _TOTALS: Final = {
     "_group_totals": {"consumer_groups"},
@@ -108,9 +110,9 @@ def _required_tables() -> dict[str, set[str]]:
 
     The times of records need only ``records``, which shows them too. So a list of allowed tables
     keeps working without ``appends`` and ``_record_runs``. Likewise, what describes the backups of
-    ``--history`` needs only ``files``.
+    ``--history`` needs only ``files``, and ``way_out_with_offsets`` only ``way_out``.
     """
-    listed = schema_objects().keys() - {"appends", *_OF_BACKUPS}
+    listed = schema_objects().keys() - {"appends", _LIKE_WAY_OUT, *_OF_BACKUPS}
     needs = {name: {name} for name in (*schema_objects(), *hidden_tables())}
     for view in listed & _view_sources().keys():
         for source in _view_sources()[view] & set(hidden_tables()):
@@ -121,7 +123,7 @@ def _required_tables() -> dict[str, set[str]]:
     for name in _LIKE_RECORDS:
         needs[name].add("records")
     needs |= {name: {"files"} for name in _OF_BACKUPS}
-    return needs | {"_record_runs": {"records"}, EVIDENCE: listed}
+    return needs | {"_record_runs": {"records"}, _LIKE_WAY_OUT: {"way_out"}, EVIDENCE: listed}
 
 
 def needs_extra_check(table: str) -> bool:
@@ -133,7 +135,7 @@ def needs_extra_check(table: str) -> bool:
     name = table.lower()
     return (
         name.startswith(QUERY_PREFIX)
-        or name in (*hidden_tables(), *_LIKE_RECORDS)
+        or name in (*hidden_tables(), *_LIKE_RECORDS, _LIKE_WAY_OUT)
         or "records" in _view_sources().get(name, ())
     )
 

@@ -25,7 +25,7 @@ from inspect_db.pages.storage import topics
 from inspect_db.values import SIGNED_MAX
 
 #: ``way_out``, as a table and as a template variable, means the recovery steps.
-RECOVERY_TABLES: Final = ("build", "incidents", "impact", "way_out", "way_out_with_offsets")
+RECOVERY_TABLES: Final = ("build", "incidents", "impact", "way_out")
 
 
 def show_overview(page: Page) -> Any:

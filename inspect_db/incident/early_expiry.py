@@ -7,11 +7,9 @@ The optional step that saves them from a backup says who needs which of them.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import groupby
-from operator import attrgetter
 from typing import Final
 
-from cursus.console.terminal import format_range
+from cursus.evidence.repair.passed_records import list_by_group
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.recovery.salvage_report import PassedRange
 from cursus.formats.topic_pattern import is_subscribed_to
@@ -35,18 +33,10 @@ def warn_of_missed_records(directory: DirectorySalvage, item: Leftover) -> Itera
     ):
         return
     keys = sorted(key for key in backup.plan.partitions if key[0] == item.topic)
-    get_group = attrgetter("group")
-    missed = sorted(
-        (it for key in keys for it in _list_missed(directory, backup, key)), key=get_group
-    )
-    if not missed:
+    if not (missed := [it for key in keys for it in _list_missed(directory, backup, key)]):
         return
-    # The list is never shortened, because no file has the rest.
-    places = (
-        f'"{group}" ({", ".join(map(_describe_range, ranges))})'
-        for group, ranges in groupby(missed, get_group)
-    )
-    yield f"{MISSED_BY_GROUPS}, if the topic's limits were too low for a time: {', '.join(places)}."
+    places = list_by_group(missed)
+    yield f"{MISSED_BY_GROUPS}, if the topic's limits were too low for a time: {places}."
     yield "The broker's lines with `retention deleted` show which of these a group had not read."
     yield 'See "Deliver records that a group has missed" in docs/rare-repairs.md.'
 
@@ -82,7 +72,3 @@ def _list_missed(
         first = directory.earlier_reads.find_first_unread_under_retention(comparison, name, key)
         if first < stop:
             yield PassedRange(name, topic, partition, first, stop - 1)
-
-
-def _describe_range(item: PassedRange) -> str:
-    return f"{format_range('offset', item.first, item.last)} of {item.topic}/{item.partition}"

@@ -6,10 +6,11 @@ copy that supplies a record shows how far a group had read while that record was
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 
 from cursus import layout
-from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_range
 from cursus.evidence.repair.plan import Repair
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
@@ -53,14 +54,23 @@ def _read_groups(copy: Evidence) -> Mapping[str, GroupState]:
     return replay.finish().groups
 
 
+def list_by_group(passed: Iterable[PassedRange]) -> str:
+    """Name every range. The list is never shortened, because no file has the rest afterwards."""
+
+    def describe(item: PassedRange) -> str:
+        return f"{format_range('offset', item.first, item.last)} of {item.topic}/{item.partition}"
+
+    get_group = attrgetter("group")
+    return ", ".join(
+        f'"{group}" ({", ".join(map(describe, ranges))})'
+        for group, ranges in groupby(sorted(passed, key=get_group), get_group)
+    )
+
+
 def warn_of_passed_records(passed: Sequence[PassedRange]) -> Iterator[str]:
     """Yield the sentences of the warning, if there is a reason for one. Names are not escaped."""
     if not passed:
         return
-    places = [
-        f'"{it.group}" ({format_range("offset", it.first, it.last)} of {it.topic}/{it.partition})'
-        for it in passed
-    ]
-    yield f"Groups are already past records that come back: {join_first(places)}."
+    yield f"Groups are already past records that come back: {list_by_group(passed)}."
     yield "If a group has passed them after the damage, it has missed them, and will not get them."
     yield 'See "Deliver records that a group has missed" in docs/rare-repairs.md.'

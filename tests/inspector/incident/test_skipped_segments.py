@@ -47,6 +47,14 @@ def test_each_kind_of_step_names_the_group(skipped, program):
     assert list_missed(verdict) == [("billing", "at_most", 4)]
 
 
+def test_the_step_names_every_group_because_no_file_has_them_afterwards(skipped):
+    groups = make_names("reader-", 7)
+    for group in groups:
+        skipped.commit(group, "first", 9)
+    text = " ".join(skipped.verdict("").split())
+    assert all(f'"{group}" (offsets 0 to 5 of first/0)' in text for group in groups)
+
+
 @pytest.mark.slow
 def test_a_complete_recovery_names_the_group_at_its_top(skipped):
     lines = skipped.run("inspect-db recover logs -o new --commit-offsets").splitlines()

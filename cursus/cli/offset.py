@@ -362,7 +362,7 @@ def _offsets_from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
 ) -> tuple[Mapping[str, _NewOffsets], Sequence[LastRecord] | None]:
     """Read the selected offsets of a ``positions.json`` by group, and its last records."""
-    from cursus.formats.recovery.positions import decode
+    from cursus.formats.recovery.positions import ALL_NAME, FILE_NAME, decode
 
     by_group: dict[str, dict[str, dict[int, int]]] = {}
     content = read_file(file, decode)
@@ -371,6 +371,11 @@ def _offsets_from_file(
             print_message(
                 f"warning: group {name} has no saved offsets, so it rereads all records: {reason}"
             )
+    combined_file = os.path.join(os.path.dirname(file), ALL_NAME)
+    if content.unknown and os.path.basename(file) == FILE_NAME and os.path.isfile(combined_file):
+        print_message(
+            f"note: {combined_file} also has earlier offsets of groups without exact ones"
+        )
     for item in content.positions:
         chosen = group in {None, item.group} and topic in {None, item.topic}
         if chosen and (not partitions or item.partition in partitions):

@@ -123,7 +123,9 @@ def suggest_copies(evidence: Evidence, plan: Plan, context: CommandContext) -> P
     options = f"--log-dir {quote(context.log_dir)} --config {quote(context.config or '')}"
     action = "See whether your nightly backups or live copy allow a repair that keeps all offsets."
     return PlannedStep("search", action).with_notes(
-        "after", f"Run `cursus repair {options}`, and follow its advice instead of these steps."
+        "after",
+        f"Run `cursus repair {options}`, and if it finds a copy, follow its advice instead of "
+        "these steps.",
     )
 
 

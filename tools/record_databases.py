@@ -100,7 +100,13 @@ def hide(scratch: str, path: str) -> list[str]:
     """Replace the temporary folder in a database, and return the names of its tables and views."""
     with closing(sqlite3.connect(path)) as database:
         kinds = dict(database.execute("select name, type from sqlite_schema").fetchall())
-        places = (("build", "log_dir"), ("way_out", "text"), ("way_out", "command"))
+        places = (
+            ("build", "log_dir"),
+            ("way_out", "text"),
+            ("way_out", "command"),
+            ("way_out_with_offsets", "text"),
+            ("way_out_with_offsets", "command"),
+        )
         for table, column in (place for place in places if kinds.get(place[0]) == "table"):
             replaced = f"update {table} set {column} = replace({column}, ?, '/srv/cursus')"
             database.execute(replaced, (scratch,))

@@ -36,7 +36,13 @@ SLOW_IF_IN_BETWEEN = [
 ]
 #: These depend on the checks of the release, or on the copy of the log directory.
 OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
-OF_THE_BUILD |= {"incidents", "impact", "way_out", "incomplete_transactions"}
+OF_THE_BUILD |= {
+    "incidents",
+    "impact",
+    "way_out",
+    "way_out_with_offsets",
+    "incomplete_transactions",
+}
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
 SETTINGS_OF_SCHEMA_9 = {"read_acl", "write_acl", "min_in_sync_replicas", "retention_time"}
 
@@ -71,7 +77,8 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
         read_connection(str(database_help.database_of(name))) as new,
     ):
         for table, item in schema_objects().items():
-            if table in {"incidents", "impact", "way_out"} and schema < 6:
+            is_unassessed = table in {"incidents", "impact", "way_out"} and schema < 6
+            if is_unassessed or (table == "way_out_with_offsets" and schema < 14):
                 assert not list(old.execute(f"select * from {table}"))
                 continue
             if table == "staged_records" and schema < 7:

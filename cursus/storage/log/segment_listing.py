@@ -44,7 +44,8 @@ class SegmentListing:
         """Return the bases of the indexes from ``start`` to before ``end``, if not ``known``."""
         low, high = (layout.segment_index(self._paths.partition, base) for base in (start, end))
         skipped = {layout.segment_index(self._paths.partition, base) for base in known}
-        names = (it for it in self._find_between(low, high) if it.endswith(".index"))
+        suffix = low[low.rindex(".") :]
+        names = (it for it in self._find_between(low, high) if it.endswith(suffix))
         files = (self._classify(it) for it in names if it not in skipped)
         return [it.base or 0 for it in files if it.kind is FileKind.SEGMENT_INDEX]
 

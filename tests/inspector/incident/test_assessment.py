@@ -116,7 +116,11 @@ def test_undoing_a_rename_gives_the_same_files(name, logs, history):
     document = verdict_document(logs)
     assert files(logs) == before
     assert kinds(document) == ["renamed"]
-    assert figures(document) == ({("rides", "recoverable"): ("exact", records)} if records else {})
+    expected = {("rides", "recoverable"): ("exact", records)} if records else {}
+    if name == "first log":  # no commit shows that the groups have read up to its end, at 10
+        expected[("billing", "never_read")] = ("at_most", 10 - 9)
+        expected[("notify", "never_read")] = ("at_most", 10 - 8)
+    assert figures(document) == expected
     follow(document)
     assert files(logs) == files(history / "new")
 

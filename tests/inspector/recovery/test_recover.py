@@ -407,7 +407,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
             client.topics()
         broker._child.process.kill()
 
-    async def check(broker, client, *_):
+    async def check(broker, client, *_, **__):
         await asyncio.to_thread(look, broker)
         await client.topics()
 

@@ -13,6 +13,7 @@ from campaigns.incidents.invariants import MANIFEST
 
 _VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages|trial)-\d+/v+"
 _STAGED = rb'"Group":"billing",[^}]*"Partition":(\d+),"Offset":(\d+)'
+_STATE_START = b'{"version"'
 _COMMIT = rb'"offset_snapshot","group":"(\w+)","topic":"(\w+)"[^[]*\[([^]]*)\]'
 
 
@@ -39,13 +40,23 @@ def end_of_frame(data, position):
     return next((end for _, end in frames(data) if end >= position), len(data))
 
 
+def _cut_torn_header(journal):
+    """A kill can leave so little of a frame that it would pass for the end of the one before."""
+    start = journal.rfind(_STATE_START)
+    end = start + int.from_bytes(journal[start - 4 : start]) + 4
+    return (
+        journal[:end] if start >= 4 and 0 < len(journal) - end < 4 + len(_STATE_START) else journal
+    )
+
+
 class Traces:
     def __init__(self, files, ledger):
         self.files, self.ledger = {name: data for name, (data, _) in files.items()}, ledger
         self.journal = self.files.get(JOURNAL, b"")
         self.snapshots = b"".join(data for name, data in self.files.items() if "snapshots" in name)
         #: The JSON of each state in the journal that has no zeros.
-        states = (text[:-8] for text in (self.journal + bytes(4)).split(b'{"version"')[1:])
+        whole = _cut_torn_header(self.journal)
+        states = (text[:-8] for text in (whole + bytes(4)).split(_STATE_START)[1:])
         self.states = [text for text in states if b"\0" not in text and text.endswith(b"}}")]
         self.committed = [text for text in self.states if b'"state":"committed"' in text]
         self.positions = defaultdict(int)

@@ -20,6 +20,7 @@ from operator import attrgetter
 from cursus.console.display import safe_text
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_range
+from cursus.formats.recovery import positions
 from cursus.formats.recovery.salvage_report import (
     FILE_NAME,
     FilledRange,
@@ -165,11 +166,10 @@ def warn_of_passed_records(passed: Sequence[PassedRange], *, are_committed: bool
     """
     if not passed:
         return ""
-    first = (
-        "recover without --commit-offsets before you install anything, and "
-        if are_committed
-        else ""
-    )
+    first, file = "", "the file"
+    if are_committed:
+        first = "recover without --commit-offsets before you install anything, and "
+        file = positions.FILE_NAME
     get_group = attrgetter("group")
     places = {
         name: f" ({join_first([_describe_range(item) for item in ranges])})"
@@ -185,7 +185,7 @@ def warn_of_passed_records(passed: Sequence[PassedRange], *, are_committed: bool
         "First check which of them its own data lacks, because a group that had read them in "
         "time would process them twice. "
         "Only if a group can safely repeat all its work in a partition, you can instead "
-        f"{first}set its `offset` in the file to 0."
+        f"{first}set its `offset` in {file} to 0."
     )
 
 

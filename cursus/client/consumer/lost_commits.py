@@ -25,8 +25,8 @@ from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.consumer.truncation_check import TruncationCheck
-from cursus.client.errors import NotFound
-from cursus.client.network.requests import run_pipelined
+from cursus.client.errors import CursusError, NotFound
+from cursus.client.network.requests import Attempts, run_pipelined
 from cursus.client.network.responses import PartitionOffsets
 from cursus.client.transaction import Progress
 
@@ -88,8 +88,14 @@ class LostCommits:
 
     async def remember_logs(self, logs: Sequence[PartitionOffsets]) -> None:
         """Let a member without any commit, such as a spare one, notice a later recovery."""
-        if self._was_restored is None:
-            self._was_restored = bool(await self._find_restored(logs))
+        # Unlike a rejoin, the first join is not repeated as a whole if the broker restarts.
+        attempts = Attempts(self._subscription.client, timeout=None)
+        while self._was_restored is None:
+            try:
+                self._was_restored = bool(await self._find_restored(logs))
+            except CursusError as error:
+                if not await attempts.wait_to_retry(error):
+                    raise
 
     async def restore(self, known: KnownCommits, commits: dict[int, int]) -> None:
         """Commit again what the group has forgotten in a recovery, and add it to ``commits``.

@@ -130,7 +130,10 @@ class Deployment:
         for worker in stopping:
             with suppress(subprocess.TimeoutExpired):
                 worker.wait(30)  # as long as Kubernetes waits
-            self._faults["failed"] += worker.returncode != 0
+            if worker.returncode != 0:
+                self._faults["failed"] += 1
+                log = (self._directory / f"{self._processes.index(worker)}.log").read_text()
+                print(f"a worker has the exit code {worker.returncode}:\n{log[-2000:]}", flush=True)
             worker.kill()
         self._wait_a_while()
 

@@ -13,6 +13,7 @@ from server.running import RunningBroker
 import cursus
 from client.help import Proxy, run, run_unawaited
 from cursus.client import Client, Consumer, NotFound, Producer, sync
+from cursus.client.consumer.truncation_check import TruncationCheck
 
 
 @pytest.fixture
@@ -222,6 +223,34 @@ def test_a_member_names_the_partitions_of_the_others(broker):
                 async with Consumer(client, "t", group="g") as second:
                     assert len(second.held_by_others) == 2
                     assert {*second.held_by_others, *second.assignment.partitions} == {0, 1, 2, 3}
+
+    run(main())
+
+
+def test_a_spare_member_starts_although_the_connection_breaks_during_its_join(broker, monkeypatch):
+    peek, cuts = TruncationCheck.peek, []
+
+    async def main():
+        async with Client(broker.address_text) as direct, Proxy(broker.port) as proxy:
+
+            def cut():
+                proxy.cut_all()
+                proxy.stalled = False
+
+            async def peek_while_cutting(check, *arguments, **options):
+                if check._client is not direct and not cuts:
+                    proxy.stalled = True
+                    cuts.append(asyncio.get_running_loop().call_later(0.02, cut))
+                return await peek(check, *arguments, **options)
+
+            await direct.create_topic("t", 1)
+            async with Producer(direct) as producer:
+                await producer.send("t", "x")
+            async with Consumer(direct, "t", group="g"), Client(proxy.address) as client:
+                monkeypatch.setattr(TruncationCheck, "peek", peek_while_cutting)
+                async with Consumer(client, "t", group="g"):
+                    assert cuts
+                    assert len((await direct.group("g")).members) == 2
 
     run(main())
 

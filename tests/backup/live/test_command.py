@@ -105,7 +105,24 @@ def test_the_service_waits_for_the_broker_and_for_its_disk(shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accident", ["find logs -mindepth 1 -delete", "rm logs/orders/*04.log"])
+def test_the_advice_of_a_refusal_repairs_a_lost_log_even_after_a_restart(shop):
+    shop.stop()
+    shop.run("rm logs/orders/*04.log")
+    shop.start()
+    refusal = shop.run(f"{UPDATE} live", allowed=(1,))
+    shop.stop()
+    steps = shop.run(re.search(r"inspect-db verdict .*", refusal)[0], allowed=(4,))
+    shop.run(re.search(r"(?m)^ {8,}(cursus repair .*)", steps)[1])
+    shop.start()
+    shop.send("orders")
+    shop.run(f"{UPDATE} live")
+    assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "accident", ["find logs -mindepth 1 -delete", "rm logs/orders/*04.log logs/orders/*04.crc"]
+)
 def test_the_advice_of_a_refusal_brings_back_the_records_and_a_new_copy(shop, accident):
     shop.stop()
     shop.run(accident)

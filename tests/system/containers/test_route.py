@@ -118,7 +118,7 @@ def follow(site, backup, *, by_verdict):
         failure = shell.run(night, 1)
     assert "has changed since" in failure
 
-    enter, ask, repair, *recover, reset = (
+    enter, ask, repair, *recover = (
         command.replace("2030-01-30T030000Z", last_good.name)
         for command in documented("Repair the log directory")
     )
@@ -144,15 +144,14 @@ def follow(site, backup, *, by_verdict):
             assert "/tmp is in memory, and /var/lib is not writable" in " ".join(page.split())
             assert printed(page) == []
         shell.run(enter)
-        stop, *steps, start, owners = printed(shell.run(ask, 5))
+        stop, *steps, start = printed(shell.run(ask, 5))
         assert (stop, start) == ("systemctl stop cursus", "systemctl start cursus")
         if by_verdict:
-            recover, reset = steps, owners
+            recover = steps
         recovery, _ = map(shell.run, recover)
     assert "RECOVERED COMPLETELY" in recovery
 
     with site.broker() as shell:
-        shell.run(reset)
         _, billed, stored = shop(shell, ["order", 800, 801], ["bill", 801], ["read"])
         shell.run(f"{night} --new-series")
     assert stored == {"orders": ORDERS, "invoices": INVOICES}

@@ -16,7 +16,7 @@ release has stored it, and :func:`lay_out` only breaks it into lines.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
@@ -87,11 +87,6 @@ class PlannedStep:
         if self.command is None:
             return self
         return replace(self, is_manual=True).with_notes("lead_in", "For example:")
-
-
-def build_variants(build: Callable[[bool], PlannedStep]) -> list[PlannedStep]:
-    """Return a step for both procedures. ``build`` is told whether the offsets are committed."""
-    return [replace(build(commits), commits_offsets=commits) for commits in (False, True)]
 
 
 def add_cost_of_committing(sentence: str, commits_offsets: bool) -> str:

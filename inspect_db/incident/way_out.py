@@ -40,7 +40,7 @@ from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
-from inspect_db.check.steps import PlannedStep, add_cost_of_committing, add_notes, build_variants
+from inspect_db.check.steps import PlannedStep, add_cost_of_committing, add_notes
 from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import causes, output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
@@ -177,8 +177,13 @@ def has_consumer_offsets(plan: Plan) -> bool:
 def plan_recovering(
     build: Callable[[bool], PlannedStep], *, has_offsets: bool
 ) -> list[PlannedStep]:
-    """Return a step with ``inspect-db recover``, and its variant if there are offsets to commit."""
-    return build_variants(build) if has_offsets else [build(False)]
+    """Return a step with ``inspect-db recover``, and its variant if there are offsets to commit.
+
+    ``build`` is told whether the offsets are committed.
+    """
+    if not has_offsets:
+        return [build(False)]
+    return [replace(build(commits), commits_offsets=commits) for commits in (False, True)]
 
 
 KEEP_ARCHIVED_DIRECTORY: Final = PlannedStep(

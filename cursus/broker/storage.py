@@ -39,7 +39,7 @@ from cursus.broker.partition.visibility import visibility_after_startup
 from cursus.broker.settings import Settings
 from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_slots
 from cursus.broker.startup_repairs import StartupRepairer
-from cursus.broker.topics import Topics
+from cursus.broker.topics import Topics, find_segment_ends
 from cursus.findings import Step
 from cursus.formats.record import Record, require_bytes_fields
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
@@ -203,6 +203,11 @@ class Storage:
             visibility=visibility_after_startup(plan),
             monotonic_clock=machine.ticks_ns,
             events={key: item.aggregates.take_events() for key, item in plan.partitions.items()},
+            segment_ends={
+                key: find_segment_ends(item.log, state.logs[key])
+                for key, item in plan.partitions.items()
+                if key in state.logs
+            },
         )
         internal_partition = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions

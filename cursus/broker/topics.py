@@ -26,11 +26,13 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import ScannedEvents
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import Decide, TransactionIndex
 from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
+from cursus.storage.log.read import NO_ENDS, SegmentEnd
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings, topic_settings
 
@@ -38,8 +40,8 @@ from cursus.storage.log_settings import LogSettings, topic_settings
 class Topics:
     """All topics of the manifest.
 
-    ``log_states``, ``visibility`` and ``events`` have what the startup check found in each
-    partition.
+    ``log_states``, ``visibility``, ``events`` and ``segment_ends`` have what the startup check
+    found in each partition.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Topics:
         visibility: Mapping[Key, Visibility],
         monotonic_clock: MonotonicClock,
         events: Mapping[Key, ScannedEvents | None],
+        segment_ends: Mapping[Key, Mapping[int, SegmentEnd]],
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
         self.dirty_partitions: dict[Partition, None] = {}
@@ -64,10 +67,11 @@ class Topics:
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
         #: Converts a name, which may be an enum member, to the stored string.
         self.resolve_name = NameResolver("topic", self._definitions.__contains__)
-        #: These three hold the startup state of each partition until its first use takes it.
+        #: These four hold the startup state of each partition until its first use takes it.
         self._log_states = dict(log_states)
         self._visibility = dict(visibility)
         self._events = {key: item for key, item in events.items() if item is not None}
+        self._segment_ends = {key: ends for key, ends in segment_ends.items() if ends}
         self._partitions: dict[Key, Partition] = {}
         self._by_topic: dict[str, list[Partition]] = {}
         self._refusal_by_topic: dict[str, StoreError] = {}
@@ -122,6 +126,7 @@ class Topics:
             monotonic_clock=self._monotonic_clock,
             on_dirty=self._mark_dirty,
             startup_events=self._events.pop(key, None),
+            segment_ends=self._segment_ends.pop(key, NO_ENDS),
         )
         self._partitions[key] = created
         self._by_topic.setdefault(definition.name, []).append(created)
@@ -259,8 +264,22 @@ class Topics:
             del self._log_states[key]
             self._visibility.pop(key, None)
             self._events.pop(key, None)
+            self._segment_ends.pop(key, None)
         if first_error is not None:
             raise first_error
+
+
+def find_segment_ends(checked: CheckedLog, state: LogState) -> dict[int, SegmentEnd]:
+    """Return where the startup check found each segment to end that is closed in ``state``.
+
+    The last one of ``checked`` is among them if the start has continued the log after a gap.
+    """
+    closed_bases = set(state.bases[:-1])
+    return {
+        scan.segment.base: SegmentEnd(scan.expected_next, scan.end_position)
+        for scan in checked.segments
+        if scan.segment.base in closed_bases
+    }
 
 
 def lifecycle_in_progress_error(topic: str) -> StoreError:

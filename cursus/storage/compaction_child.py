@@ -40,7 +40,7 @@ from cursus.storage.log.compaction import (
     compact_copies,
     remove_copies,
 )
-from cursus.storage.log.read import Extent
+from cursus.storage.log.read import Extent, SegmentEnd
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings
 
@@ -65,6 +65,7 @@ def compact_in_a_child(
         "bases": extent.bases,
         "gaps": sorted(extent.compacted_bases),
         "active_bytes": extent.active_bytes,
+        "ends": list(extent.ends.items()),
         "settings": asdict(settings),
         "known": None if known_producers is None else [name.hex() for name in known_producers],
     }
@@ -116,7 +117,13 @@ def main() -> None:
     """Run the child process."""
     request = json.loads(sys.stdin.buffer.readline())
     _exit_with_parent(request["parent"])
-    extent = Extent(tuple(request["bases"]), frozenset(request["gaps"]), request["active_bytes"])
+    extent = Extent(
+        tuple(request["bases"]),
+        frozenset(request["gaps"]),
+        request["active_bytes"],
+        # After an upgrade of the package, the parent can be an earlier release.
+        ends={base: SegmentEnd(*end) for base, end in request.get("ends", ())},
+    )
     paths = PartitionPaths(*request["place"])
     settings = LogSettings(**request["settings"])
     names = request.pop("known")

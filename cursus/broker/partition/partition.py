@@ -49,6 +49,7 @@ from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_log import LogContext, PartitionLog
+from cursus.storage.log.read import NO_ENDS, SegmentEnd
 from cursus.storage.log_settings import LogSettings
 from cursus.wire.columnar.stored_frames import PublishedBatch
 
@@ -101,7 +102,8 @@ class Partition:
 
     ``log_state`` is the state of its log after startup, or an empty state. ``visibility`` contains
     its transactions. ``on_dirty`` is called when a checkpoint must be written. ``startup_events``
-    are the events that the startup check has found.
+    are the events that the startup check has found, and ``segment_ends`` says where it found each
+    closed segment to end.
     """
 
     def __init__(
@@ -116,11 +118,13 @@ class Partition:
         monotonic_clock: MonotonicClock,
         on_dirty: Callable[[Partition], None],
         startup_events: ScannedEvents | None = None,
+        segment_ends: Mapping[int, SegmentEnd] = NO_ENDS,
     ) -> None:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
         self.log = PartitionLog(
             context=context,
+            ends=segment_ends,
             topic=definition.name,
             partition=partition,
             settings=settings,

@@ -13,19 +13,25 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_quantity, format_range
 from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
 from cursus.storage.errors import DamagedRecordError, ReadError
 
 _logger = logging.getLogger("cursus.storage.partition_log")
 
+ENDS_EARLY: Final = "segment_ends_early"
+
 #: The warning is for changed records too, because a zeroed sector often begins inside a record,
 #: and no consumer gets past that one to the unreadable ones.
 _ADVICE: Final = (
     "The broker does not serve a damaged record, so consumers fail when they reach it. Do not "
-    "restart the broker yet: it may refuse to start, and then serves no topic. While it runs, run "
-    "`inspect-db verdict` with --config, and with --fill-from for each backup, and follow its steps"
+    "restart the broker yet: {risk}. While it runs, run `inspect-db verdict` with --config, and "
+    "with --fill-from for each backup, and follow its steps"
 )
+_REFUSAL: Final = "it may refuse to start, and then serves no topic"
+#: A file that was cut between two records, or anywhere in the active segment, can pass the start.
+_SHORT_FILE_CODES: Final = frozenset({ENDS_EARLY, "file_changed_while_reading"})
+_GAP_OR_REFUSAL: Final = f"consumer groups would skip the lost records, or {_REFUSAL}"
 
 
 def changed_error(
@@ -55,6 +61,12 @@ def unreadable_error(
     )
 
 
+def early_end_error(path: str, size: int, first: int, end: int) -> ReadError:
+    """Create the error for a closed segment that has lost the offsets from ``first`` to ``end``."""
+    text = f"{path} ends at byte {size}, and has lost {format_range('offset', first, end - 1)}"
+    return ReadError(ENDS_EARLY, text, path=path, position=size)
+
+
 class DamagedRecords:
     """The ``offsets`` of one log at which a start, a read or a compaction has found damage."""
 
@@ -66,7 +78,8 @@ class DamagedRecords:
         """Log the error of a read, unless its damage is known."""
         if error.damaged_offset not in self.offsets:
             self.offsets.add(error.damaged_offset)
-            _logger.error("%s. %s", error.message, _ADVICE)
+            risk = _GAP_OR_REFUSAL if error.code in _SHORT_FILE_CODES else _REFUSAL
+            _logger.error("%s. %s", error.message, _ADVICE.format(risk=risk))
 
     def report_changed(self, offsets: Iterable[int]) -> None:
         """Log one line for those of the changed records that are not known."""
@@ -76,7 +89,7 @@ class DamagedRecords:
                 "%s%s. %s",
                 describe_changed_record(self._topic, self._partition, min(new)),
                 f", like {format_quantity(len(new) - 1, 'later record')}" if len(new) > 1 else "",
-                _ADVICE,
+                _ADVICE.format(risk=_REFUSAL),
             )
 
     def forget_from(self, offset: int) -> None:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -55,7 +55,7 @@ from cursus.storage.log.compaction import (
     remove_temporaries,
     replace_segment,
 )
-from cursus.storage.log.read import Extent, size_below_offset
+from cursus.storage.log.read import NO_ENDS, Extent, SegmentEnd, is_resized, size_below_offset
 from cursus.storage.log.retention import RetentionResult, read_segment, read_segments, retain
 from cursus.storage.log.segment_files import (
     ActiveSegment,
@@ -99,7 +99,7 @@ class PartitionFiles:
 
     ``state`` is the state of the log after startup, or ``None`` for a new log. ``lock`` is the
     function that locks the partition, or ``None`` if no other process can use these files.
-    ``settings`` can be replaced at any time.
+    ``settings`` can be replaced at any time. ``ends`` is as in :class:`Extent`.
     """
 
     def __init__(
@@ -112,6 +112,7 @@ class PartitionFiles:
         state: LogState | None,
         open_logs: OpenLogs,
         rescuer: Rescuer,
+        ends: Mapping[int, SegmentEnd] = NO_ENDS,
     ) -> None:
         self.settings = settings
         self.fs = fs
@@ -135,6 +136,8 @@ class PartitionFiles:
         state = state or LogState(paths.topic, paths.partition)
         #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
         self._bases, self._compacted_bases = state.bases, state.compacted_bases
+        #: Each change makes a new mapping, because extents share it.
+        self._ends = ends
         #: The offset of the next record, and the size of the active log in bytes.
         self._next, self._active_bytes = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
@@ -162,7 +165,9 @@ class PartitionFiles:
         """Return the current files of the log."""
         if self._active is not None:
             self._active_bytes = self._active.log.size
-        return Extent(self._bases, self._compacted_bases, self._active_bytes, self.truncations)
+        return Extent(
+            self._bases, self._compacted_bases, self._active_bytes, self.truncations, self._ends
+        )
 
     def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
@@ -180,7 +185,7 @@ class PartitionFiles:
     def log_start_after_retention(self) -> int:
         """Return the log start that retention would leave now. This can run while a job runs."""
         bases = self._bases
-        segments = read_segments(self.fs, self.paths, bases, self._clock())
+        segments = read_segments(self.fs, self.paths, bases, self._clock(), self._ends)
         return bases[count_expired(self.settings, self.paths.topic, segments, self._clock())]
 
     def _stat_segment(self, base: int) -> Segment:
@@ -389,6 +394,7 @@ class PartitionFiles:
         self._roll_unfinished = False
         self._began_ns = self._clock()
         self._bases = (*self._bases, base)
+        self._ends = {**self._ends, old.base: SegmentEnd(base, old.log.size)}
         self._watch(new)
         old.close()
 
@@ -398,6 +404,12 @@ class PartitionFiles:
         """Return the paths of the closed segments that another program has removed."""
         paths = map(self.paths.log, self._bases[:-1])
         return [path for path in paths if self.fs.status(path) is None]
+
+    def list_resized(self) -> list[int]:
+        """Return the bases of the logs that seem cut or replaced. This can run while a job runs."""
+        ends = self._ends
+        statuses = ((base, self.fs.status(self.paths.log(base))) for base in ends)
+        return [base for base, it in statuses if it and is_resized(ends, base, it.size)]
 
     def check_files(self) -> None:
         """Raise :class:`FileLostError` if another program has taken away a guarded file."""
@@ -425,7 +437,7 @@ class PartitionFiles:
         Only segments whose base offset is lower than ``below`` can be removed.
         """
         self.open()
-        return retain(
+        result = retain(
             self.fs,
             self.paths,
             self._bases,
@@ -433,7 +445,10 @@ class PartitionFiles:
             self._clock(),
             self._forget_segment,
             below=below,
+            ends=self._ends,
         )
+        self._forget_ends()
+        return result
 
     def replace(self, rewritten: RewrittenSegment) -> str | None:
         """Replace a closed segment with its compacted copy. Return a warning, or ``None``."""
@@ -442,17 +457,19 @@ class PartitionFiles:
             remove_temporaries(self.fs, self.paths, rewritten.base)
             return None
         return replace_segment(
-            self.fs, self.paths, rewritten, partial(self._mark_compacted, rewritten.base)
+            self.fs, self.paths, rewritten, partial(self._mark_compacted, rewritten)
         )
 
     def remove_empty_segments(self) -> None:
         """Remove the segments that compaction has emptied, and its outdated markers."""
         self.open()
         remove_empty_segments(self.fs, self.paths, self.extent(), self._forget_segment)
+        self._forget_ends()
 
-    def _mark_compacted(self, base: int) -> None:
+    def _mark_compacted(self, copy: RewrittenSegment) -> None:
         """Record that a segment was compacted, so that its offsets can have gaps."""
-        self._compacted_bases |= {base}
+        self._compacted_bases |= {copy.base}
+        self._ends = {**self._ends, copy.base: SegmentEnd(copy.end_offset, copy.size)}
 
     def truncate(self, offset: int) -> None:
         """Remove every record from ``offset`` onwards.
@@ -501,6 +518,7 @@ class PartitionFiles:
                 self._watch(self._active)
                 self.fs.sync_directory(self.paths.directory)
             finally:  # the remaining segments can still be read after an error
+                self._forget_ends()
                 status = self.fs.status(self.paths.log(self._bases[-1]))
                 self._active_bytes = status.size if status is not None else 0
             self._next = self._synced_next = offset
@@ -510,6 +528,11 @@ class PartitionFiles:
         bases = self._bases
         self._bases = bases[: bisect_left(bases, base)] + bases[bisect_right(bases, base) :]
         self._compacted_bases -= {base}
+
+    def _forget_ends(self) -> None:
+        """Keep only the ends of closed segments. This runs once for all removals of a job."""
+        ends = self._ends
+        self._ends = {base: ends[base] for base in self._bases[:-1] if base in ends}
 
     def _broken_on_error(self) -> _BrokenOnError:
         return _BrokenOnError(self)

@@ -12,11 +12,12 @@ Source: docs/spec/segments.md, section 11.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import groupby
-from typing import Final
+from types import MappingProxyType
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -24,7 +25,7 @@ from cursus.formats.record import Record
 from cursus.formats.segment.record_checksums import ChecksumFile, Slots
 from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import DESCRIPTOR_ERRORS, ReadError
-from cursus.storage.log.damage import changed_error, unreadable_error
+from cursus.storage.log.damage import ENDS_EARLY, changed_error, early_end_error, unreadable_error
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_reader import (
     Frame,
@@ -37,6 +38,16 @@ from cursus.storage.log.segment_reader import (
 _CHUNK_BYTES: Final = 256 << 10
 
 
+class SegmentEnd(NamedTuple):
+    """The ``offset`` after the last record of a closed segment, and the ``size`` of its log."""
+
+    offset: int
+    size: int
+
+
+NO_ENDS: Final[Mapping[int, SegmentEnd]] = MappingProxyType({})
+
+
 @dataclass(frozen=True, slots=True)
 class Extent:
     """The files of a log at one moment.
@@ -45,12 +56,27 @@ class Extent:
     active, and ``active_bytes`` is the size of its log. ``compacted_bases`` contains the base
     offsets of closed segments whose compaction marker permits gaps. ``truncations`` counts the
     truncations since the log was opened.
+
+    ``ends`` says, by base offset, where each closed segment ended when the startup check read it,
+    or when a roll or a compaction made it. The next base offset would not do, because compaction
+    and earlier losses leave gaps. A segment without an entry may end anywhere.
     """
 
     bases: tuple[int, ...]
     compacted_bases: frozenset[int]
     active_bytes: int
     truncations: int = 0
+    ends: Mapping[int, SegmentEnd] = field(default_factory=dict, hash=False)
+
+    def get_end_offset(self, base: int) -> int:
+        """Return the offset up to which a segment is known to reach."""
+        end = self.ends.get(base)
+        return base if end is None else end.offset
+
+
+def is_resized(ends: Mapping[int, SegmentEnd], base: int, size: int) -> bool:
+    """Has another program changed a closed segment, if its log now has ``size`` bytes?"""
+    return base in ends and ends[base].size != size
 
 
 def read(
@@ -69,7 +95,7 @@ def read(
     frame if there is one. Offsets that compaction removed are skipped. Raises
     ``DamagedRecordError`` if the log is damaged, and ``OSError`` if a file cannot be read.
 
-    The result ends before a changed record. The read fails only if that record comes first.
+    The result ends before a changed or lost record. The read fails only if that record comes first.
     """
     result: list[Frame] = []
     bytes_left, next_offset = max_bytes, offset
@@ -92,9 +118,10 @@ def read(
                         break
                     frames.append(frame)
                     next_offset = frame.record.offset + 1
-            except ReadError:
-                # Without checksums, the damage may have begun in the records before it.
-                if segment.checksums is None or not (result or frames):
+            except ReadError as error:
+                # Without checksums, wrong bytes may have begun in the records before these.
+                are_trusted = segment.checksums is not None or error.code == ENDS_EARLY
+                if not (are_trusted and (result or frames)):
                     raise
                 is_complete = True
             if base in extent.compacted_bases:  # a changed offset can move a record out of the read
@@ -170,10 +197,16 @@ def iter_from(
     view = SegmentView(segment.base, size, allows_gaps, is_active, durable_end)
     position = find_scan_start(segment, view, offset) if size else 0
     next_offset = offset if position else segment.base
+    end, frame = extent.get_end_offset(segment.base), None
     try:
         for frame in iter_frames(segment, view, position):
             yield frame
             next_offset = frame.record.offset + 1
+        if max(next_offset, offset) < end:
+            # In a compacted segment, the last record may only have changed its offset.
+            written_at = find_changed(segment, [frame] if frame else [])
+            if end - 1 not in written_at.values():
+                raise early_end_error(segment.path, size, next_offset, end)
     except ReadError as error:
         raise unreadable_error(
             error, segment.topic, segment.partition, next_offset, offset
@@ -191,6 +224,8 @@ def size_below_offset(
 ) -> int:
     """Return the size of the records below ``offset`` in a segment, in bytes."""
     size = 0
+    if offset < extent.get_end_offset(base):  # it does not matter if later records are lost
+        extent = replace(extent, ends={base: extent.ends[base]._replace(offset=offset)})
     with open_for_reading(fs, paths, base) as segment:
         for frame in iter_from(segment, extent, base):
             if frame.record.offset >= offset:

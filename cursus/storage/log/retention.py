@@ -19,13 +19,14 @@ Source: docs/spec/segments.md, sections 2 and 12.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
 from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
 from cursus.storage.disk.durable import FILE_MODE, FileSystem, discard
+from cursus.storage.log.read import NO_ENDS, SegmentEnd, is_resized
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log_settings import LogSettings
@@ -63,11 +64,12 @@ def retain(
     on_removed: Callable[[int], None],
     *,
     below: int | None = None,
+    ends: Mapping[int, SegmentEnd] = NO_ENDS,
 ) -> RetentionResult:
     """Run one pass over ``bases``, which are in ascending order. The last segment is active.
 
     ``on_removed`` is called with the base offset of each segment that is removed from the log. Only
-    segments whose base offset is lower than ``below`` can be removed.
+    segments whose base offset is lower than ``below`` can be removed. ``ends`` is as in ``Extent``.
     """
     if not has_retention(settings, paths.topic):
         return RetentionResult(skipped_reason="policy_disabled")
@@ -84,7 +86,7 @@ def retain(
         on_removed(base)
 
     try:
-        segments = read_segments(fs, paths, bases, now_ns)
+        segments = read_segments(fs, paths, bases, now_ns, ends)
         # The name of the exceeded limit for each segment that must go, oldest first.
         limits = find_exceeded_limits(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
@@ -159,18 +161,26 @@ def _make_read_only(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
 
 
 def read_segments(
-    fs: FileSystem, paths: PartitionPaths, bases: Sequence[int], now_ns: int
+    fs: FileSystem,
+    paths: PartitionPaths,
+    bases: Sequence[int],
+    now_ns: int,
+    ends: Mapping[int, SegmentEnd] = NO_ENDS,
 ) -> list[Segment]:
     """Return the sizes and times of the logs with these base offsets, which are in ascending order.
 
     A missing log counts as empty, and as old as the next one. If it counted as new, retention would
     never pass it. If it expired at once, consumer groups would skip records that a backup can bring
-    back.
+    back. A log whose size differs from ``ends`` is as old as the next one too, because an older
+    copy can bring its own time.
     """
     segments: list[Segment] = []
     for base in reversed(bases):
         later_ns = segments[-1].written_ns if segments else now_ns
-        segments.append(read_segment(fs, paths.log(base), later_ns))
+        segment = read_segment(fs, paths.log(base), later_ns)
+        if is_resized(ends, base, segment.size):
+            segment = segment._replace(written_ns=later_ns)
+        segments.append(segment)
     return segments[::-1]
 
 

@@ -30,7 +30,7 @@ from threading import Thread
 from typing import Any, Final
 
 from cursus.storage.disk.durable import FileSystem, real_file_system
-from cursus.storage.errors import DamagedRecordError
+from cursus.storage.errors import DamagedRecordError, make_damage_error
 from cursus.storage.log.compaction import (
     CompactionResult,
     CompactionStoppedError,
@@ -106,7 +106,7 @@ def _read_output(descriptor: int, should_stop: ShouldStop) -> bytes:
 def _parse_response(response: dict[str, Any]) -> tuple[CompactionResult, list[RewrittenSegment]]:
     """Return the result and the copies in the child's response, or raise its error."""
     if "read" in response:
-        raise DamagedRecordError(**response["read"])
+        raise make_damage_error(**response["read"])
     if "system" in response:
         raise OSError(*response["system"])
     copies = [RewrittenSegment(**fields) for fields in response["copies"]]

@@ -10,12 +10,19 @@ Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 a
 from __future__ import annotations
 
 import errno
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from cursus.catalogue import look_up_error
 
 #: Errors that come only from opening a file, and never from a write or an fsync.
 DESCRIPTOR_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
+#: Errors by which a disk or its file system says that it cannot deliver stored bytes, unlike a
+#: shortage or a denied permission. ext4 and XFS use EBADMSG and EUCLEAN for corrupt metadata.
+DISK_ERRORS: Final = frozenset(
+    getattr(errno, name)
+    for name in ("EIO", "EBADMSG", "EUCLEAN", "ENODATA", "ENXIO", "ENODEV", "EREMOTEIO", "ESTALE")
+    if hasattr(errno, name)
+)
 
 
 class StoreError(RuntimeError):
@@ -86,6 +93,26 @@ class DamagedRecordError(ReadError):
     def damaged_offset(self) -> int:
         """The offset at which the damage begins."""
         return cast("int", self.detail["damaged_offset"])
+
+
+class DiskReadError(DamagedRecordError, OSError):
+    """The disk cannot read a record. ``detail`` also has the ``errno``.
+
+    It is an ``OSError`` too, because programs catch that for a failing disk.
+    """
+
+    def __init__(self, code: str, message: str | None = None, **fields: Any) -> None:
+        super().__init__(code, message, **fields)
+        self.errno = fields["errno"]
+
+    def __str__(self) -> str:
+        return self.message
+
+
+def make_damage_error(code: str, message: str, **fields: Any) -> DamagedRecordError:
+    """Create a :class:`DamagedRecordError`, or a :class:`DiskReadError` if it has an ``errno``."""
+    error_type = DiskReadError if "errno" in fields else DamagedRecordError
+    return error_type(code, message, **fields)
 
 
 class RefusedError(StoreError):

@@ -2,36 +2,32 @@
 
 import asyncio
 import os
-from dataclasses import replace
 from functools import partial
 from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 from server.running import RunningBroker
+from support.four_segments import (
+    BASES,
+    COMPACT,
+    count_damage,
+    fetch_page,
+    fill,
+    locate,
+    read_event,
+    search_time,
+    start,
+)
 
-from cursus import layout
 from cursus.backup.staging import back_up
-from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.machine import this_machine
-from cursus.broker.partition.fetch import fetch
-from cursus.broker.settings import Settings
 from cursus.cli.main import main
 from cursus.client import BrokerFailed
 from cursus.client.sync import Client, Consumer
 from cursus.formats.record import Record
-from cursus.server.context.time_searcher import TimeSearcher
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.errors import DamagedRecordError, WriteFailedError
 from cursus.storage.log.compaction import compact_copies
-from cursus.storage.log_settings import LogSettings
-
-#: Each segment has 10 records of the same size, and the last one is active.
-BASES = (0, 10, 20, 30)
-SETTINGS = LogSettings(
-    log_index_size_bytes=4096, log_index_interval_bytes=256, log_min_cleanable_dirty_ratio=0.01
-)
-COMPACT = {"cleanup_policy": "compact"}
 
 
 @pytest.fixture(autouse=True)
@@ -39,26 +35,9 @@ def _skip_syncs(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
-def start(path, compact=compact_copies, **settings):
-    machine = replace(this_machine(), compact=compact)
-    return BlockingRuntime.start(str(path), Settings(log=replace(SETTINGS, **settings)), machine)
-
-
-def fill(storage, make_key=lambda offset: b"%02d" % offset, version=0, **topic):
-    storage.create_topic("t", {"partitions": 1, **topic})
-    for base in BASES:
-        storage.partition("t", 0).roll()
-        keys = map(make_key, range(base, base + 10))
-        storage.publish("t", 0, [Record(key=key, aggregate_version=version) for key in keys])
-
-
 def repeat_last_five(offset):
     """Make keys with which compaction keeps the first five records of each closed segment."""
     return b"%02d" % offset if offset % 10 < 5 or offset == 29 else b"xx"
-
-
-def locate(path, base):
-    return path / "t" / layout.segment_log(0, base)
 
 
 def cut(path, base, kept):
@@ -67,19 +46,8 @@ def cut(path, base, kept):
     os.truncate(log, kept * (4 + int.from_bytes(log.read_bytes()[:4])))
 
 
-def fetch_offsets(storage, offset, committed):
-    partition, decision = storage.inner.topics.partition("t", 0), storage.inner.decision
-    limits = {"max_records": 1000, "max_bytes": 1 << 20}
-    page = storage.run(fetch(partition, offset, decision, committed=committed, **limits))
-    return page.records, page.next
-
-
 def read_offsets(storage):
     return [record.offset for record in storage.partition("t", 0).records()]
-
-
-def count_damage(storage):
-    return storage.inner.topics.count_changed_records(("t", 0))
 
 
 def fails_at(offset):
@@ -95,7 +63,7 @@ def test_reads_stop_at_the_first_lost_record(tmp_path, caplog, base, kept, check
         fill(storage)
         cut(tmp_path, base, kept)
         log = storage.partition("t", 0)
-        reads = [partial(fetch_offsets, storage, committed=it) for it in (True, False)]
+        reads = [partial(fetch_page, storage, committed=it) for it in (True, False)]
         if lost:
             assert len(log.read(0)) == len(log.read(0, end=lost)) == lost
             assert [read(0) for read in reads] == [(lost, lost)] * 2
@@ -107,8 +75,7 @@ def test_reads_stop_at_the_first_lost_record(tmp_path, caplog, base, kept, check
                     read(offset)
         assert count_damage(storage) == 1
         (line,) = caplog.messages
-    assert f"{locate(tmp_path, base)} ends at byte" in line
-    assert f"has lost offsets {lost} to {base + 9}" in line
+    assert f"has lost offsets {lost} to {base + 9} ({locate(tmp_path, base)})" in line
     assert "groups would skip the lost records" in line
 
 
@@ -123,19 +90,11 @@ def test_an_active_segment_that_has_lost_its_end_stops_reads_too(tmp_path, caplo
             storage.partition("t", 0).roll()
         if then != "nothing":
             storage.publish("t", 0, [Record(payload=b"later")])
-        assert fetch_offsets(storage, 0, committed=True) == (30 + kept, 30 + kept)
+        assert fetch_page(storage, 0, committed=True) == (30 + kept, 30 + kept)
         for offset in (30 + kept, 39):
             with fails_at(offset):
-                fetch_offsets(storage, offset, committed=True)
+                fetch_page(storage, offset, committed=True)
         assert count_damage(storage) == len(caplog.messages) == 1
-
-
-def search_time(storage):
-    storage.run(TimeSearcher().search(storage.inner.topics.partition("t", 0).log, 1 << 40))
-
-
-def read_event(storage):
-    storage.run(storage.inner.topics.partition("t", 0).events.read(None, [9, 18], 1 << 20))
 
 
 @pytest.mark.parametrize("kept", [0, 7])
@@ -176,8 +135,8 @@ def test_compaction_hides_no_loss_in_a_compacted_segment(tmp_path, kept, compact
             storage.compact("t", 0)
         assert count_damage(storage) == 1
         with fails_at(10 + kept):
-            fetch_offsets(storage, 10 + kept, committed=True)
-        assert fetch_offsets(storage, 15, committed=True)[1] == 41
+            fetch_page(storage, 10 + kept, committed=True)
+        assert fetch_page(storage, 15, committed=True)[1] == 41
 
 
 def test_an_older_copy_can_be_longer_than_the_compacted_segment_and_still_end_early(tmp_path):
@@ -211,7 +170,7 @@ def test_the_brokers_own_work_and_the_gaps_of_the_start_raise_no_alarm(tmp_path,
         log = storage.partition("t", 0)
         for offset in range(log.log_start, log.hwm):
             expected = sum(it >= offset for it in offsets)
-            assert fetch_offsets(storage, offset, committed=True)[0] == expected
+            assert fetch_page(storage, offset, committed=True)[0] == expected
         search_time(storage)
         storage.retain("t", 0)
         assert (count_damage(storage), caplog.messages) == (0, [])

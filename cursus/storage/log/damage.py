@@ -1,8 +1,8 @@
 """Name the damaged records that reads find in an open log, and report each of them once.
 
 A *changed* record is well-formed, but does not match its checksum. An *unreadable* record has a
-wrong length or offset, cannot be decoded, or lies beyond the end of its file. Its own bytes say
-nothing, so it is named by the offset that follows the last readable record.
+wrong length or offset, cannot be decoded, lies beyond the end of its file, or makes the disk fail.
+Its own bytes say nothing, so it is named by the offset that follows the last readable record.
 
 Source: docs/spec/segments.md, sections 11 and 24.
 """
@@ -15,7 +15,7 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity, format_range
 from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
-from cursus.storage.errors import DamagedRecordError, ReadError
+from cursus.storage.errors import DamagedRecordError, ReadError, make_damage_error
 
 _logger = logging.getLogger("cursus.storage.partition_log")
 
@@ -52,7 +52,7 @@ def unreadable_error(
     if damaged_offset < offset:
         text += f", because the log is damaged at offset {damaged_offset}"
     place = {"topic": topic, "partition": partition, "offset": offset}
-    return DamagedRecordError(
+    return make_damage_error(
         cause.code,
         f"{text}: {cause.message}",
         path=cause.path,
@@ -63,7 +63,7 @@ def unreadable_error(
 
 def early_end_error(path: str, size: int, first: int, end: int) -> ReadError:
     """Create the error for a closed segment that has lost the offsets from ``first`` to ``end``."""
-    text = f"{path} ends at byte {size}, and has lost {format_range('offset', first, end - 1)}"
+    text = f"the segment ends at byte {size}, and has lost {format_range('offset', first, end - 1)}"
     return ReadError(ENDS_EARLY, text, path=path, position=size)
 
 
@@ -79,7 +79,9 @@ class DamagedRecords:
         if error.damaged_offset not in self.offsets:
             self.offsets.add(error.damaged_offset)
             risk = _GAP_OR_REFUSAL if error.code in _SHORT_FILE_CODES else _REFUSAL
-            _logger.error("%s. %s", error.message, _ADVICE.format(risk=risk))
+            # Clients get the message too, so only the log names the file.
+            file = f" ({error.path})" if error.path else ""
+            _logger.error("%s%s. %s", error.message, file, _ADVICE.format(risk=risk))
 
     def report_changed(self, offsets: Iterable[int]) -> None:
         """Log one line for those of the changed records that are not known."""

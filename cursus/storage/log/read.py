@@ -24,13 +24,15 @@ import numpy as np
 from cursus.formats.record import Record
 from cursus.formats.segment.record_checksums import ChecksumFile, Slots
 from cursus.storage.disk.durable import FileSystem, ReadableFile
-from cursus.storage.errors import DESCRIPTOR_ERRORS, ReadError
+from cursus.storage.errors import DESCRIPTOR_ERRORS, DISK_ERRORS, ReadError
 from cursus.storage.log.damage import ENDS_EARLY, changed_error, early_end_error, unreadable_error
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_reader import (
+    DISK_FAILS,
     Frame,
     OpenSegment,
     SegmentView,
+    UnopenedLog,
     find_scan_start,
     iter_frames,
 )
@@ -93,7 +95,8 @@ def read(
 
     Returns at most ``max_records`` frames with at most ``max_bytes`` in total, but at least one
     frame if there is one. Offsets that compaction removed are skipped. Raises
-    ``DamagedRecordError`` if the log is damaged, and ``OSError`` if a file cannot be read.
+    ``DamagedRecordError`` if the log is damaged or its disk fails, and ``OSError`` if a file cannot
+    be read for another reason.
 
     The result ends before a changed or lost record. The read fails only if that record comes first.
     """
@@ -120,7 +123,10 @@ def read(
                     next_offset = frame.record.offset + 1
             except ReadError as error:
                 # Without checksums, wrong bytes may have begun in the records before these.
-                are_trusted = segment.checksums is not None or error.code == ENDS_EARLY
+                are_trusted = segment.checksums is not None or error.code in {
+                    ENDS_EARLY,
+                    DISK_FAILS,
+                }
                 if not (are_trusted and (result or frames)):
                     raise
                 is_complete = True
@@ -238,7 +244,13 @@ def size_below_offset(
 def open_for_reading(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[OpenSegment]:
     """Open the log of a segment for reading, and its checksums and its index if possible."""
     path = paths.log(base)
-    with fs.open_read(path) as log:
+    try:
+        log = fs.open_read(path)
+    except OSError as error:
+        if error.errno not in DISK_ERRORS:
+            raise
+        log = UnopenedLog(error)
+    with log:
         slots: ReadableFile | None = None
         index: ReadableFile | None = None
         try:

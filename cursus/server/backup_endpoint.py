@@ -154,7 +154,8 @@ class BackupEndpoint:
             if is_update:
                 logs = self._run_on_loop(self._facts.begin_cut(cut))
                 listing = cut.list_entries()
-                _send_listing(listing, self._facts.describe(logs, listing), connection, storage)
+                facts = self._facts.describe(cut, logs, listing)
+                _send_listing(listing, facts, connection, storage)
             else:
                 self._run_on_loop(storage.cut(cut))
                 log.info("a backup has started")

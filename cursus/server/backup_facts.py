@@ -7,6 +7,7 @@ knows which of them it still counts as a part of its logs.
 from __future__ import annotations
 
 import asyncio
+import os
 import uuid
 from collections.abc import Container, Iterator
 
@@ -18,6 +19,8 @@ from cursus.storage.disk.cut import Cut
 
 #: The base offsets of the segments in each partition of a topic.
 Bases = list[tuple[int, ...]]
+#: The same for several topics, by their name and revision.
+BasesByTopic = dict[tuple[str, int], Bases]
 
 
 class FactRecorder:
@@ -26,31 +29,34 @@ class FactRecorder:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._run_id = uuid.uuid4().hex
-        definitions = storage.topics.definitions
-        self._bases_at_start = {name: self._read_bases(it) for name, it in definitions.items()}
+        definitions = storage.topics.definitions.values()
+        self._bases_at_start = {(it.name, it.revision): self._read_bases(it) for it in definitions}
         states = storage.transactions.journal.states.values()
         self._journal_time_at_start = max((it.updated_at for it in states), default=0)
 
-    async def begin_cut(self, cut: Cut) -> list[dict[str, Bases]]:
+    async def begin_cut(self, cut: Cut) -> list[BasesByTopic]:
         """Begin a cut. Return the segments of the unchanged topics before and after it."""
         topics = self._storage.topics
         definitions = list(topics.definitions.values())
 
-        async def read_all_bases() -> dict[str, Bases]:
+        async def read_all_bases() -> BasesByTopic:
             bases = {}
             for number, definition in enumerate(definitions):
                 name = definition.name
                 if topics.definitions.get(name) is definition and not topics.is_marked(name):
-                    bases[name] = self._read_bases(definition)
+                    bases[name, definition.revision] = self._read_bases(definition)
                 if number % 16 == 15:
                     await asyncio.sleep(0)  # requests must not wait for all partitions
             return bases
 
+        cut.is_optional = lambda directory: directory not in topics.definitions
         before = await read_all_bases()
         await self._storage.cut(cut)
         return [before, await read_all_bases()]
 
-    def describe(self, around_cut: list[dict[str, Bases]], listing: Container[str]) -> BrokerFacts:
+    def describe(
+        self, cut: Cut, around_cut: list[BasesByTopic], listing: Container[str]
+    ) -> BrokerFacts:
         """Return the facts for a cut. ``around_cut`` is the result of :meth:`begin_cut`."""
         before, after = (set(_name_logs(bases)) for bases in around_cut)
         settings = self._storage.settings
@@ -62,6 +68,8 @@ class FactRecorder:
             transactional_id_expiration_ms=settings.startup.transactional_id_expiration_ms,
             log_retention_hours=settings.log.log_retention_hours,
             log_retention_bytes=settings.log.log_retention_bytes,
+            revisions=dict(around_cut[0].keys() & around_cut[1].keys()),
+            unlisted_directories=list(map(os.fsencode, cut.unlisted_directories)),
         )
 
     def _read_bases(self, topic: TopicDefinition) -> Bases:
@@ -69,8 +77,8 @@ class FactRecorder:
         return [segments((topic.name, partition))[0] for partition in range(topic.partitions)]
 
 
-def _name_logs(bases_by_topic: dict[str, Bases]) -> Iterator[str]:
-    for topic, partitions in bases_by_topic.items():
+def _name_logs(bases_by_topic: BasesByTopic) -> Iterator[str]:
+    for (topic, _), partitions in bases_by_topic.items():
         for partition, bases in enumerate(partitions):
             for base in bases:
                 yield layout.topic_file(topic, layout.segment_log(partition, base))

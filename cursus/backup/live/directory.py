@@ -1,4 +1,4 @@
-"""Check and lock the directory of a live copy, remember damage, and switch the link.
+"""Check and lock the directory of a live copy, remember losses, and switch the link.
 
 All methods can raise ``OSError`` and :class:`BackupError`.
 """
@@ -117,11 +117,8 @@ class CopyDirectory:
         self._has_had_copy = True
 
     @contextmanager
-    def remember_damage(self) -> Iterator[Mapping[str, str]]:
-        """Yield the damaged files that have stopped the updates, and add those of a new refusal.
-
-        Retention or compaction would soon make the damage look like their own work.
-        """
+    def remember_losses(self) -> Iterator[Mapping[str, str]]:
+        """Yield the losses that have stopped the updates, and add those of a new refusal."""
         path = self.path / _REFUSAL
         known = read_document(path, dict[str, str]) if path.exists() else {}
         try:

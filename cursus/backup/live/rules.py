@@ -1,44 +1,46 @@
-"""Decide whether a live copy may follow the log directory.
+"""Decide whether a live copy would lose anything if it followed the log directory.
 
 The copy gives up bytes only where a broker would: by retention, by compaction, by a rewrite of the
-journal or of snapshots, and when a topic is deleted or truncated. Anything else stops the updates.
+journal or of snapshots, and when a topic is deleted or truncated. Anything else is a *loss*, which
+stops the updates.
 
 A file is *continued* if it still begins with all bytes of its copy. The rules are about the logs,
-the journal and the snapshot files that are not. A broker can rebuild the other files.
+the journal and the snapshot files that are not. ``startup_check`` guards the other files.
+
+Each loss is remembered by the path of its file or topic, such as ``orders/``, until an update
+succeeds. None of the broker's work excuses such a path, because retention, compaction or a new
+topic with the same name would soon make the loss look like that work.
 """
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError
+from cursus.backup.live import removals, rewrites
 from cursus.backup.live.source import UpdateSource
-from cursus.backup.live.state import CopiedTopic, State, classify, identify, take_stamp
-from cursus.evidence.fs.files import open_file
+from cursus.backup.live.state import CopiedTopic, Limits, State, classify, identify, take_stamp
 from cursus.findings import FormatError
-from cursus.formats import record, timestamps
-from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
+from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind
-from cursus.replay.checks.journal_scan import scan_journal
-from cursus.replay.checks.transactions import expires_at
-from cursus.replay.retention_rules import Segment, count_expired
-from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 
-_LENGTH_BYTES: Final = 4
 _CHANGED: Final = "has lost or changed bytes that the copy has"
 _GONE: Final = "is gone, but the broker has not removed it"
+_UNDECLARED: Final = f"is not declared, because {layout.MANIFEST} has lost the topic"
+_WENT_BACK: Final = f"has earlier settings, because {layout.MANIFEST} has gone back"
 
 
 class RefusedError(BackupError):
-    """The log directory is not a later state of the copy.
+    """The log directory is not a later state of the copy, or no broker would start on it.
 
-    ``reasons`` has the damaged files, if there are single ones to blame.
+    ``reasons`` has the losses by path, if it is refused for those.
     """
 
     def __init__(self, why: str, reasons: Mapping[str, str] | None = None) -> None:
@@ -46,7 +48,7 @@ class RefusedError(BackupError):
         self.reasons = reasons or {}
 
 
-def refuse_files(reasons: Mapping[str, str | None]) -> None:
+def refuse_losses(reasons: Mapping[str, str | None]) -> None:
     """Raise :class:`RefusedError` if one of these paths has a reason."""
     if found := {path: why for path, why in sorted(reasons.items()) if why}:
         path, why = next(iter(found.items()))
@@ -65,142 +67,173 @@ def require_same_store(old: State, source: UpdateSource) -> None:
 
 
 class Rules:
-    """Compares a cut, whose manifest has these ``definitions``, with the ``old`` state of the copy.
+    """Compares a cut, whose manifest has these ``definitions``, with the copy in ``backup``.
 
-    The methods raise :class:`RefusedError`, and so does the constructor.
+    ``old`` is the state of that copy, and ``losses`` has the reasons of earlier refusals by path.
+    The public methods raise :class:`RefusedError`.
     """
 
     def __init__(
-        self, old: State, source: UpdateSource, definitions: Sequence[TopicDefinition]
+        self,
+        old: State,
+        backup: Path,
+        losses: Mapping[str, str],
+        source: UpdateSource,
+        definitions: Sequence[TopicDefinition],
     ) -> None:
-        self._old, self._source, self._facts = old, source, source.facts
-        self._definitions = {it.name: it for it in definitions}
-        self.topics = {it.name: self._describe_topic(it) for it in definitions}
+        self._old, self._backup, self._losses = old, backup, losses
+        self._source, self._facts = source, source.facts
         self._is_same_run = old.run_id == source.facts.run_id
-        #: The topics that were deleted, truncated or created again.
-        self._removed_topics = set(filter(self._is_removed, old.topics))
+        self._definitions = {it.name: it for it in definitions}
+        self.topics = {
+            it.name: CopiedTopic(identify(directory), it.lifecycle_epoch, it.revision)
+            for it in definitions
+            if (directory := source.directories.get(it.name))
+        }
+        self.limits = Limits.from_facts(source.facts)
+        #: A copy from before version 0.31.0 does not know its limits, which excuses nothing.
+        self._known_limits = [old.limits or self.limits, self.limits]
+        self._lost_topics = {it: why for it in old.topics if (why := self._find_topic_loss(it))}
+        self._continued_topics = {
+            it for it in old.topics if it not in self._lost_topics and not self._is_removed(it)
+        }
+        #: The files that were lost before, and are accepted only if they are continued.
+        self.lost_files = dict(self._list_lost_files())
 
-    def _describe_topic(self, topic: TopicDefinition) -> CopiedTopic:
-        if (directory := self._source.directories.get(topic.name)) is None:
-            raise RefusedError(f"the directory of the topic {topic.name} is gone")
-        return CopiedTopic(identify(directory), topic.lifecycle_epoch, topic.revision)
+    # -- topics --------------------------------------------------------------------------
+
+    @cached_property
+    def _old_definitions(self) -> dict[str, TopicDefinition]:
+        with suppress(OSError, FormatError):  # the update replaces the copy's manifest
+            definitions = manifest.decode((self._backup / layout.MANIFEST).read_bytes()).definitions
+            return {it.name: it for it in definitions}
+        return {}
+
+    def _has_same_directory(self, topic: str) -> bool:
+        return self.topics[topic].directory == self._old.topics[topic].directory
+
+    def _find_topic_loss(self, topic: str) -> str | None:
+        """Return why a topic of the copy is lost as a whole, if it is."""
+        before, now = self._old.topics[topic], self.topics.get(topic)
+        if (why := self._losses.get(f"{topic}/")) and not self._is_back(topic):
+            return why
+        if topic not in self._definitions:
+            old_time = self._old.files[layout.MANIFEST].stamp.mtime_ns
+            is_older = self._source.files[layout.MANIFEST].mtime_ns < old_time
+            has_logs = (topic, 0) in self._logs
+            return _UNDECLARED if has_logs or (is_older and not self._is_same_run) else None
+        if now is None:
+            return _GONE
+        is_earlier = now.revision < before.revision or now.lifecycle_epoch < before.lifecycle_epoch
+        return _WENT_BACK if is_earlier and self._has_same_directory(topic) else None
+
+    def _is_back(self, topic: str) -> bool:
+        """Is a lost topic as in the copy again, or has the broker never stopped using it?"""
+        return topic in self.topics and (
+            self._definitions[topic] == self._old_definitions.get(topic)
+            or (self._is_same_run and self._has_same_directory(topic))
+        )
 
     def _is_removed(self, topic: str) -> bool:
-        before, now = self._old.topics[topic], self.topics.get(topic)
-        source = self._source
-        old_stamp = self._old.files[layout.MANIFEST].stamp
-        stamp = take_stamp(source.files[layout.MANIFEST])
-        if now is None:
-            is_put_back = not self._is_same_run and stamp.mtime_ns < old_stamp.mtime_ns
-            has_logs = topic in source.directories and (topic, 0) in _group_logs(source.files)
-            if is_put_back or has_logs:
-                raise RefusedError(f"{layout.MANIFEST} has lost the topic {topic}")
+        """Has the broker deleted, truncated or created again a topic that is not lost?"""
+        if topic not in self.topics:
             return True
-        if now.directory != before.directory:
-            return stamp != old_stamp  # a broker that creates a topic writes the manifest
-        if now.revision < before.revision or now.lifecycle_epoch < before.lifecycle_epoch:
-            raise RefusedError(f"{layout.MANIFEST} has gone back to an earlier state of {topic}")
-        return now.lifecycle_epoch > before.lifecycle_epoch
+        if self._has_same_directory(topic):
+            return self.topics[topic].lifecycle_epoch > self._old.topics[topic].lifecycle_epoch
+        # A broker that creates a topic writes the manifest.
+        stamp = take_stamp(self._source.files[layout.MANIFEST])
+        return stamp != self._old.files[layout.MANIFEST].stamp and f"{topic}/" not in self._losses
+
+    def _list_lost_files(self) -> Iterator[tuple[str, str]]:
+        for path, why in self._losses.items():
+            if not path.endswith("/"):
+                yield path, why
+            elif (topic := path[:-1]) in self._continued_topics:
+                # In another directory, only the files show that this is the lost topic.
+                files = () if self._has_same_directory(topic) else self._old.files
+                yield from (
+                    (it, why) for it in files if it.startswith(path) and self._must_continue(it)
+                )
 
     def _must_continue(self, path: str) -> bool:
         name = classify(path)
-        return name.kind in layout.APPENDED_KINDS and name.topic not in self._removed_topics
+        return name.kind in layout.APPENDED_KINDS and (
+            name.topic is None or name.topic in self._continued_topics
+        )
 
     # -- files that are gone -------------------------------------------------------------
 
+    @cached_property
+    def _logs(self) -> dict[tuple[str, int], list[str]]:
+        return _group_logs(self._source.files)
+
     def check_listing(self) -> None:
-        """Refuse unless a broker's work explains each file that the cut lacks."""
+        """Refuse unless a broker's work explains each topic and file that the cut lacks."""
+        absent = self.lost_files.keys() - self._source.files.keys()
+        refuse_losses(
+            {f"{topic}/": why for topic, why in self._lost_topics.items()}
+            | dict.fromkeys(self._find_gone_files(), _GONE)
+            | {path: self.lost_files[path] for path in absent}
+        )
+        # The copy has not had these topics or settings yet, and the broker will write them again.
+        for topic, revision in sorted(self._facts.revisions.items()):
+            if topic not in self._definitions:
+                raise RefusedError(f"{topic}/ {_UNDECLARED}")
+            if self._definitions[topic].revision < revision:
+                raise RefusedError(f"{topic}/ {_WENT_BACK}")
+
+    def _find_gone_files(self) -> set[str]:
         gone = set(filter(self._must_continue, self._old.files.keys() - self._source.files.keys()))
         lost = {it for it in gone if classify(it).kind is not FileKind.SEGMENT_LOG}
         # A first update has no better state to keep.
         if self._old.files:
-            lost |= self._facts.missing_logs.difference(self._old.missing_logs)
+            missing = self._facts.missing_logs.difference(self._old.missing_logs)
+            lost.update(it for it in missing if classify(it).topic not in self._lost_topics)
         # This broker knows of every other segment that it has had.
         if not self._is_same_run and (earlier := gone - lost - self._facts.logs_at_start):
-            lost.update(self._find_unexplained(earlier))
-        refuse_files(dict.fromkeys(lost, _GONE))
+            lost |= earlier.difference(self._find_removable(_group_logs(earlier)))
+        return lost
 
-    def _find_unexplained(self, gone: set[str]) -> Iterator[str]:
-        """Yield those logs that no earlier run of the broker can have removed."""
-        files = self._source.files
-        old_logs, new_logs = _group_logs(self._old.files), _group_logs(files)
-        for key in _group_logs(gone):
-            left = new_logs[key]
-            expired = self._find_expired(key[0], old_logs[key], left)
-            topic = self._definitions.get(key[0])
-            is_compacted = topic is not None and COMPACT in topic.policy.cleanup_policy
-            for path in gone.intersection(old_logs[key]):
-                # Compaction removes an emptied segment, but only behind a compacted one.
-                may_be_emptied = is_compacted and any(
-                    it < path and layout.compaction_marker(it, files[it].size) in files
-                    for it in left
-                )
-                is_closed = bool(left) and path < left[-1]
-                index = layout.segment_index(key[1], classify(path).base or 0)
-                has_index = layout.topic_file(key[0], index) in files
-                if has_index or not is_closed or not (path in expired or may_be_emptied):
-                    yield path
-
-    def _find_expired(self, topic: str, copied: list[str], left: list[str]) -> list[str]:
-        """Return the oldest logs of a partition's copy that retention can have removed by now."""
-        if topic not in self._definitions or not left:
-            return []
-        defaults = LogSettings(
-            log_retention_hours=self._facts.log_retention_hours,
-            log_retention_bytes=self._facts.log_retention_bytes,
-        )
-        settings = topic_settings(defaults, self._definitions[topic])
-        oldest = [path for path in copied if path < left[0]]
-        # The copy's active segment can have grown beyond any limit.
-        growth = {copied[-1]: max(settings.log_retention_bytes, 0) + 1}
-        stamps = {path: self._old.files[path].stamp for path in oldest}
-        segments = [
-            Segment(it.size + growth.get(path, 0), it.mtime_ns) for path, it in stamps.items()
-        ]
-        segments += (
-            Segment(it.size, it.mtime_ns) for it in map(self._source.files.__getitem__, left)
-        )
-        return oldest[: count_expired(settings, topic, segments, time.time_ns())]
+    def _find_removable(self, partitions: Iterable[tuple[str, int]]) -> Iterator[str]:
+        """Yield the logs of these partitions that an earlier run of the broker can have removed."""
+        old_files, files = self._old.files, self._source.files
+        old_logs = _group_logs(old_files)
+        for topic, partition in partitions:
+            now = self._definitions[topic]
+            before = self._old_definitions.get(topic, now)
+            settings = removals.list_possible_settings(before, now, self._known_limits)
+            copied, left = old_logs[topic, partition], self._logs.get((topic, partition), [])
+            history = removals.PartitionHistory(topic, settings, copied, left, old_files, files)
+            yield from history.find_removable()
 
     # -- files that are not continued ----------------------------------------------------
 
-    def check_replaced(self, backup: Path, replaced: Mapping[str, Path]) -> None:
-        """Refuse unless a broker has rewritten these files, whose old copies are in ``backup``."""
+    def check_replaced(self, replaced: Mapping[str, Path]) -> None:
+        """Refuse unless a broker has rewritten these files. The values are their new copies."""
         paths = list(filter(self._must_continue, replaced))
         active = {logs[-1] for logs in _group_logs(self._old.files).values()} if paths else set()
-        reasons: dict[str, str | None] = {}
-        for path in paths:
-            kind, old, new = classify(path).kind, backup / path, replaced[path]
-            status = self._source.files[path]
-            if kind is FileKind.JOURNAL:
-                reasons[path] = self._compare_journals(old, new)
-            elif kind is FileKind.AGGREGATE_SNAPSHOTS:
-                is_rewritten = identify(status) != self._old.files[path].stamp.identity
-                is_whole = is_rewritten and _read_snapshot_keys(old) <= _read_snapshot_keys(new)
-                reasons[path] = None if is_whole else "has lost or changed snapshots of the copy"
-            elif layout.compaction_marker(path, status.size) not in self._source.files:
-                reasons[path] = _CHANGED
-            elif not _keeps_records(old, new, may_have_grown=path in active):
-                reasons[path] = "was compacted, but one of its records differs from the copy"
-        refuse_files(reasons)
+        refuse_losses({it: self._find_loss(it, replaced[it], it in active) for it in paths})
 
-    def _compare_journals(self, old_path: Path, new_path: Path) -> str | None:
-        """A rewrite drops only expired transactional IDs, and never lowers a revision."""
-        with open_file(str(old_path)) as old_file, open_file(str(new_path)) as new_file:
-            old, new = (
-                scan_journal(it, it.size, summarize_finished=True) for it in (old_file, new_file)
-            )
-        now = timestamps.from_unix_ns(time.time_ns())
-        period_ms = self._facts.transactional_id_expiration_ms
-        for name, before in old.latest.items():
-            if before.expired or expires_at(before, period_ms) <= now:
-                continue
-            # A broker starts without its journal, and producers then use their IDs again.
-            was_lost = (
-                not self._is_same_run and before.updated_at > self._facts.journal_time_at_start
-            )
-            if was_lost or name not in new.latest or new.latest[name].revision < before.revision:
-                return "has lost transactions that the copy has"
+    def _find_loss(self, path: str, new: Path, was_active: bool) -> str | None:
+        kind, old, status = classify(path).kind, self._backup / path, self._source.files[path]
+        if kind is FileKind.JOURNAL:
+            return self._find_journal_loss(old, new)
+        if kind is FileKind.AGGREGATE_SNAPSHOTS:
+            is_rewritten = identify(status) != self._old.files[path].stamp.identity
+            is_whole = is_rewritten and rewrites.keeps_snapshots(old, new)
+            return None if is_whole else "has lost or changed snapshots of the copy"
+        if layout.compaction_marker(path, status.size) not in self._source.files:
+            return _CHANGED
+        if not rewrites.keeps_records(old, new, may_have_grown=was_active):
+            return "was compacted, but one of its records differs from the copy"
+        return None
+
+    def _find_journal_loss(self, old_path: Path, new_path: Path) -> str | None:
+        old, new = rewrites.read_journal(old_path), rewrites.read_journal(new_path)
+        expirations_ms = [it.transactional_id_expiration_ms for it in self._known_limits]
+        time_at_start = None if self._is_same_run else self._facts.journal_time_at_start
+        if not rewrites.keeps_transactions(old, new, expirations_ms, time_at_start):
+            return "has lost transactions that the copy has"
         return _CHANGED if new.problem else None
 
 
@@ -210,35 +243,4 @@ def _group_logs(paths: Iterable[str]) -> dict[tuple[str, int], list[str]]:
     for path in sorted(filter(layout.is_log_name, paths)):
         if (name := classify(path)).kind is FileKind.SEGMENT_LOG:
             logs[name.topic or "", name.partition or 0].append(path)
-    return logs
-
-
-def _keeps_records(old: Path, new: Path, *, may_have_grown: bool) -> bool:
-    """Is each record of a compacted log as in the old copy, or newer than that?
-
-    Compaction keeps a changed record. This finds one even if it has no checksum.
-    """
-    originals, original = _read_records(old), None
-    for data in _read_records(new):
-        for original in originals:
-            if original == data:
-                break
-        else:
-            try:
-                return may_have_grown and (
-                    original is None or record.decode(data).offset > record.decode(original).offset
-                )
-            except FormatError:
-                return False
-    return True
-
-
-def _read_records(log: Path) -> Iterator[bytes]:
-    with log.open("rb") as file:
-        while length := file.read(_LENGTH_BYTES):
-            yield file.read(min(int.from_bytes(length), record.MAX_RECORD_BYTES))
-
-
-def _read_snapshot_keys(path: Path) -> set[bytes]:
-    with open_file(str(path)) as file:
-        return {key for key, *_ in iter_snapshot_headers(file.pread, file.size)}
+    return dict(logs)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -18,12 +18,14 @@ import msgspec
 from cursus import layout
 from cursus.backup.channel import CutListing
 from cursus.backup.copy_files import KEEP_ALIVE_SECONDS, BackupError
+from cursus.backup.live.state import classify
 from cursus.backup.sources import (
     BrokerNotReadyError,
     RunningBrokerSource,
     connect_to_broker,
     decode_safe_path,
 )
+from cursus.layout import FileKind
 
 #: The paths of one request. It must fit into a packet, also in Base64.
 _REQUEST_CHARACTERS: Final = 8000
@@ -44,7 +46,37 @@ class UpdateSource(RunningBrokerSource):
         entries = {decode_safe_path(it): it.status for it in listing.entries}
         self.files = {path: it for path, it in entries.items() if it.type == "file"}
         self.directories = {path: it for path, it in entries.items() if it.type == "directory"}
-        for path in sorted(entries.keys() - self.files.keys() - self.directories.keys()):
+        self._special_files = entries.keys() - self.files.keys() - self.directories.keys()
+
+    def leave_out_strays(self, topics: Container[str]) -> list[str]:
+        """Remove the *strays* from the cut, and return their paths.
+
+        No broker would start beside them, and they have no records of the declared ``topics``: a
+        directory such as ``orders.bak``, or a log such as ``partition_0_copy.log``.
+        """
+        strays = set(map(os.fsdecode, self.facts.unlisted_directories))
+        for path in filter(layout.is_log_name, (*self.files, *self._special_files)):
+            top, _, name = path.partition("/")
+            if top in topics:
+                if classify(path).kind is FileKind.NONCANONICAL_LOG:
+                    strays.add(path)
+            elif layout.is_topic_name(top) and layout.parse_log_partition(name) is not None:
+                strays.add(top)
+        if not strays:
+            return []
+
+        def is_stray(path: str) -> bool:
+            return path in strays or path.partition("/")[0] in strays
+
+        self.skip(filter(is_stray, self.files))
+        self.files = {path: it for path, it in self.files.items() if not is_stray(path)}
+        self.directories = {path: it for path, it in self.directories.items() if not is_stray(path)}
+        self._special_files = {path for path in self._special_files if not is_stray(path)}
+        return sorted(strays)
+
+    def refuse_special_files(self) -> None:
+        """Raise :class:`BackupError` if the cut has an entry that cannot be copied."""
+        for path in sorted(self._special_files):
             if not layout.is_checksum_file(path):
                 raise BackupError(
                     f"{path} is a link or a special file, which no backup can have. Remove it "

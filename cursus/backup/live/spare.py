@@ -92,9 +92,7 @@ class Spare:
         kept = {*files, layout.CHECKSUM_LIST}
         for path, size in list(self.sizes.items()):
             if path not in (directory_modes if size is None else kept):
-                trees.discard(self._disk, str(self._backup / path))
-                self._changed_directories.add(os.path.dirname(path))
-                del self.sizes[path]
+                self.remove(path)
         for path, mode in directory_modes.items():
             if not os.path.lexists(directory := os.path.join(self._backup, path)):
                 self._disk.make_directory(directory)
@@ -104,6 +102,13 @@ class Spare:
             self._changed_directories.update(directory_modes)
         self._changed_directories &= directory_modes.keys()
         self._disk.make_directory(str(self._incoming))
+
+    def remove(self, path: str) -> None:
+        """Delete an entry of the backup, if it exists."""
+        if path in self.sizes:
+            trees.discard(self._disk, str(self._backup / path))
+            self._changed_directories.add(os.path.dirname(path))
+            del self.sizes[path]
 
     def is_up_to_date(self, path: str, copied: CopiedFile) -> bool:
         """Does this side have the file in that state?"""
@@ -165,23 +170,26 @@ class Spare:
         for_each_file(self._disk.sync_file, self._unsynced)
         self._unsynced, self._unsynced_bytes = [], 0
 
-    def finish(self, state: State, began_ns: int) -> None:
-        """Make the side a durable backup with this ``state``, and date its checksum list."""
-        disk, listing = self._disk, self._backup / layout.CHECKSUM_LIST
+    def place_files(self, state: State) -> None:
+        """Give the backup the files of this ``state``. The side remains unfinished."""
         self._sync_files()
-        if is_changed := state != self._vouched:
+        if state != self._vouched:
             # This comes before the moves, or the old state would vouch for the new files.
-            write_document(disk, self._side / _UNFINISHED, state)
+            write_document(self._disk, self._side / _UNFINISHED, state)
         for path, staged in self.staged.items():
-            disk.rename(str(staged), str(self._backup / path))
+            self._disk.rename(str(staged), str(self._backup / path))
             self._changed_directories.add(os.path.dirname(path))
         self.discard_incoming()
+
+    def finish(self, state: State, began_ns: int) -> None:
+        """Make the side a durable backup with the placed ``state``, and date its checksum list."""
+        disk, listing = self._disk, self._backup / layout.CHECKSUM_LIST
         files = sorted(state.files.items())
         lines = b"".join(
             checksum_list.encode_line(path, bytes.fromhex(it.digest)) for path, it in files
         )
         is_intact = self._was_finished and self.sizes.get(layout.CHECKSUM_LIST) == len(lines)
-        keep = len(lines) if is_intact and not is_changed else 0
+        keep = len(lines) if is_intact and state == self._vouched else 0
         self._write(listing, keep, filter(None, [lines[keep:]]), FILE_MODE, began_ns)
         self._sync_files()
         self._attributes.set_time(str(self._backup), began_ns)  # `--history` sorts by it

@@ -2,13 +2,15 @@
 
 An update changes only the spare side, so it can end at any moment::
 
-    1  lock the copy and its spare side, get a cut, and check what its listing lacks (``rules``)
+    1  lock the copy and its spare side, get a cut, check what its listing lacks (``rules``), and
+       leave out its strays
     2  mark the spare side as unfinished
     3  for each file that has only grown, append what the current side has more, and then the
        broker's new bytes. Copy the other changed files as a whole. Release the cut
     4  check those that replace an older copy (``rules``)
     5  take the unchanged files from the current side, if the spare lacks them
-    6  write the checksum list and the state, sync everything, and switch the link
+    6  check that a broker would start on the result (``startup_check``)
+    7  write the checksum list and the state, sync everything, and switch the link
 
 So each byte is taken from the broker only once, and later damage to it does not reach the copy.
 """
@@ -25,28 +27,30 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import filterfalse
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.backup.channel import OpenFile
 from cursus.backup.copy_files import BackupError, SourceFile, read_entry
 from cursus.backup.free_space import Reserve
-from cursus.backup.live import rules
+from cursus.backup.live import rules, startup_check
 from cursus.backup.live.directory import CopyDirectory, wait_for_lock
 from cursus.backup.live.source import UpdateSource, open_update_source
 from cursus.backup.live.spare import Spare, list_sizes
 from cursus.backup.live.state import (
     CopiedFile,
+    Stamp,
     State,
     classify,
     identify,
     read_document,
     take_stamp,
+    write_document,
 )
 from cursus.backup.staging import describe_os_error, retry_lost_cuts
 from cursus.evidence.live_copy import BACKUP, CURRENT, STATE
 from cursus.findings import FormatError
-from cursus.formats.metadata import manifest
+from cursus.formats.metadata import checkpoints, manifest
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.room import DISK_FULL_ERRNOS
@@ -75,6 +79,9 @@ class LiveCopy:
         #: The unfinished SHA-256 of each growing file. ``hashlib`` cannot save these, so a new
         #: process reads such a file once.
         self.hashes: dict[str, hashlib._Hash] = {}
+        #: What the last update has left out, because it would only spoil a restore.
+        self.strays: list[str] = []
+        self.invalid_checkpoints: list[str] = []
 
     def update(self) -> int:
         """Make one update, and return the number of new bytes. Raises :class:`BackupError`."""
@@ -84,8 +91,8 @@ class LiveCopy:
                 self.directory = CopyDirectory(real_path, self.log_dir, self.disk)
             with self.directory.lock() as (current, spare):
                 old = read_document(current / STATE, State) if current else State()
-                with wait_for_lock(spare), self.directory.remember_damage() as damage:
-                    new_bytes = retry_lost_cuts(lambda: _Update(self, old, spare, damage).run())
+                with wait_for_lock(spare), self.directory.remember_losses() as losses:
+                    new_bytes = retry_lost_cuts(lambda: _Update(self, old, spare, losses).run())
                 self.directory.switch_to(spare)  # readers must find it unlocked
         except OSError as error:
             if error.errno in DISK_FULL_ERRNOS:
@@ -96,48 +103,86 @@ class LiveCopy:
         return new_bytes
 
 
+class _ChangedFile(NamedTuple):
+    """A file of the cut whose ``stamp`` is new. Its copy gets ``size`` bytes, and this ``mode``."""
+
+    entry: SourceFile
+    kind: FileKind
+    stamp: Stamp
+    size: int
+    mode: int
+
+
 class _Update:
     """One attempt to bring a ``side`` from the ``old`` state of the current one to a new cut.
 
-    ``damage`` has the reasons why earlier updates were refused, by path.
+    ``losses`` has the reasons why earlier updates were refused, by path.
     """
 
     _source: UpdateSource
+    _rules: rules.Rules
     _spare: Spare
 
-    def __init__(self, copy: LiveCopy, old: State, side: Path, damage: Mapping[str, str]) -> None:
-        self._copy, self._old, self._side, self._damage = copy, old, side, damage
+    def __init__(self, copy: LiveCopy, old: State, side: Path, losses: Mapping[str, str]) -> None:
+        self._copy, self._old, self._side, self._losses = copy, old, side, losses
         self._current = copy.directory.path / CURRENT / BACKUP
         self._current_sizes = dict(list_sizes(self._current))
         self._files: dict[str, CopiedFile] = {}
         #: The staged files that do not continue their old copies.
         self._replaced: dict[str, Path] = {}
+        self._invalid_checkpoints: list[str] = []
         self._origin = secrets.randbits(48)
         self._new_bytes = 0
 
     def run(self) -> int:
-        began_ns, damage = time.time_ns(), self._damage
+        began_ns = time.time_ns()
         with ExitStack() as stack:
             with open_update_source(self._copy.log_dir) as source:
                 self._source = source
                 self._copy.directory.require_access()
                 rules.require_same_store(self._old, source)
-                rules.refuse_files({it: damage[it] for it in damage.keys() - source.files.keys()})
                 if (manifest_entry := source.take(copied=(), path=layout.MANIFEST)) is None:
+                    source.refuse_special_files()
                     raise rules.RefusedError(f"{layout.MANIFEST} is gone")
                 stack.enter_context(manifest_entry.file)
-                judge = rules.Rules(self._old, source, self._read_definitions(manifest_entry))
-                judge.check_listing()
+                strays = self._check_listing(self._read_definitions(manifest_entry))
                 self._prepare_spare()
                 stack.callback(self._spare.discard_incoming)
                 self._copy_changed_files(manifest_entry)
-            judge.check_replaced(self._current, self._replaced)
+            self._rules.check_replaced(self._replaced)
             self._copy_unchanged_files()
-            missing_logs = sorted(source.facts.missing_logs)
-            state = State(1, source.facts.run_id, missing_logs, judge.topics, self._files)
+            state = State(
+                run_id=source.facts.run_id,
+                missing_logs=sorted(source.facts.missing_logs),
+                topics=self._rules.topics,
+                files=self._files,
+                limits=self._rules.limits,
+            )
+            self._spare.place_files(state)
+            self._check_startup()
             self._spare.finish(state, began_ns)
         self._copy.hashes = {key: it for key, it in self._copy.hashes.items() if key in self._files}
+        self._copy.strays = strays
+        self._copy.invalid_checkpoints = sorted(self._invalid_checkpoints)
         return self._new_bytes
+
+    def _check_listing(self, definitions: tuple[manifest.TopicDefinition, ...]) -> list[str]:
+        """Finish step 1, and return the strays."""
+        source = self._source
+        # The rules come first, because a topic whose definition is lost looks like a stray.
+        self._rules = rules.Rules(self._old, self._current, self._losses, source, definitions)
+        strays = source.leave_out_strays({it.name for it in definitions})
+        source.refuse_special_files()
+        self._rules.check_listing()
+        return strays
+
+    def _check_startup(self) -> None:
+        """Do step 6."""
+        scans = startup_check.read_scans(self._current.parent)
+        if not scans or self._files != self._old.files:
+            scans = startup_check.require_startable(self._side / BACKUP, self._files, scans)
+        if scans != startup_check.read_scans(self._side):
+            write_document(self._copy.disk, self._side / startup_check.SCANS, scans)
 
     def _read_definitions(self, entry: SourceFile) -> tuple[manifest.TopicDefinition, ...]:
         try:
@@ -180,14 +225,18 @@ class _Update:
         unchanged = set(filter(self._is_unchanged, source.files))
         source.skip(unchanged)
         # While damage lasts, an attempt must end before it has copied all that is new since then.
-        damaged = sorted(self._damage.keys() - unchanged, reverse=True)
+        damaged = sorted(self._rules.lost_files.keys() - unchanged, reverse=True)
         if layout.MANIFEST not in unchanged:
             self._files[layout.MANIFEST] = self._copy_file(manifest_entry)
         copied: list[str] = []
         while (entry := source.take(copied, damaged.pop() if damaged else None)) is not None:
             with entry.file:
                 try:
-                    self._files[entry.path] = self._copy_file(entry)
+                    if _is_invalid_checkpoint(entry):
+                        self._invalid_checkpoints.append(entry.path)
+                        self._spare.remove(entry.path)
+                    else:
+                        self._files[entry.path] = self._copy_file(entry)
                 except OSError as error:
                     source.confirm(copied=())  # a lost cut explains a file that has become shorter
                     error.filename = error.filename or f"cannot copy {entry.path}"
@@ -196,37 +245,50 @@ class _Update:
 
     def _copy_unchanged_files(self) -> None:
         """Do step 5."""
-        for path in self._source.files.keys() - self._files.keys():
+        for path in self._source.files.keys() - self._files.keys() - {*self._invalid_checkpoints}:
             self._files[path] = old = self._old.files[path]
             if not self._spare.is_up_to_date(path, old):
                 self._spare.extend(path, self._current, old, (), old.mode, old.stamp.mtime_ns)
 
     def _copy_file(self, entry: SourceFile) -> CopiedFile:
-        path, old, kind = entry.path, self._old.files.get(entry.path), classify(entry.path).kind
-        stamp = take_stamp(entry.status)
-        mode = restrict_mode(stamp.mode, entry.file.descriptor, self._spare.group)
-        grown = old if old and kind in _GROWING_KINDS and self._has_grown(entry, old) else None
+        """Copy a changed file in the cheapest of three ways."""
+        kind, stamp = classify(entry.path).kind, take_stamp(entry.status)
         size = _measure_index(entry) if kind is FileKind.SEGMENT_INDEX else stamp.size
-        if grown and size == grown.size:
-            self._spare.extend(path, self._current, grown, (), mode, stamp.mtime_ns)
-            return CopiedFile(stamp, size, mode, grown.digest, grown.origin)
-        if grown and size > grown.size and (digest := self._resume_hash(path, grown)):
-            more = self._read_new(entry, grown.size, size, digest)
-            self._spare.extend(path, self._current, grown, more, mode, stamp.mtime_ns)
-            origin = grown.origin
-        else:
-            is_replaced = (
-                old and kind in layout.APPENDED_KINDS and not self._is_continued(entry, old)
-            )
-            if is_replaced and path in self._damage:
-                rules.refuse_files({path: self._damage[path]})
-            digest, origin = hashlib.sha256(), self._origin
-            self._spare.stage(path, self._read_new(entry, 0, size, digest), mode, stamp.mtime_ns)
-            if is_replaced:
-                self._replaced[path] = self._spare.staged[path]
-        if kind in _GROWING_KINDS:
+        mode = restrict_mode(stamp.mode, entry.file.descriptor, self._spare.group)
+        file, old = _ChangedFile(entry, kind, stamp, size, mode), self._old.files.get(entry.path)
+        if old and kind in _GROWING_KINDS and self._has_grown(entry, old):
+            if size == old.size:
+                return self._keep_old_bytes(file, old)
+            if size > old.size and (digest := self._resume_hash(entry.path, old)):
+                return self._append_new_bytes(file, old, digest)
+        return self._stage_whole_file(file, old)
+
+    def _keep_old_bytes(self, file: _ChangedFile, old: CopiedFile) -> CopiedFile:
+        self._spare.extend(file.entry.path, self._current, old, (), file.mode, file.stamp.mtime_ns)
+        return CopiedFile(file.stamp, file.size, file.mode, old.digest, old.origin)
+
+    def _append_new_bytes(
+        self, file: _ChangedFile, old: CopiedFile, digest: hashlib._Hash
+    ) -> CopiedFile:
+        path, more = file.entry.path, self._read_new(file.entry, old.size, file.size, digest)
+        self._spare.extend(path, self._current, old, more, file.mode, file.stamp.mtime_ns)
+        self._copy.hashes[path] = digest
+        return CopiedFile(file.stamp, file.size, file.mode, digest.hexdigest(), old.origin)
+
+    def _stage_whole_file(self, file: _ChangedFile, old: CopiedFile | None) -> CopiedFile:
+        entry, path = file.entry, file.entry.path
+        is_appended = file.kind in layout.APPENDED_KINDS
+        is_replaced = old is not None and is_appended and not self._is_continued(entry, old)
+        if is_replaced:
+            rules.refuse_losses({path: self._rules.lost_files.get(path)})
+        digest = hashlib.sha256()
+        content = self._read_new(entry, 0, file.size, digest)
+        self._spare.stage(path, content, file.mode, file.stamp.mtime_ns)
+        if is_replaced:
+            self._replaced[path] = self._spare.staged[path]
+        if file.kind in _GROWING_KINDS:
             self._copy.hashes[path] = digest
-        return CopiedFile(stamp, size, mode, digest.hexdigest(), origin)
+        return CopiedFile(file.stamp, file.size, file.mode, digest.hexdigest(), self._origin)
 
     def _has_grown(self, entry: SourceFile, old: CopiedFile) -> bool:
         """Test cheaply whether the broker has at most appended to a file."""
@@ -277,6 +339,17 @@ class _Update:
         for _, data in read_entry(entry, start, end):
             self._source.keep_alive()
             yield data
+
+
+def _is_invalid_checkpoint(entry: SourceFile) -> bool:
+    """A backup validates without a high-watermark checkpoint, but not with an invalid one."""
+    if classify(entry.path).kind is not FileKind.HWM:
+        return False
+    try:
+        checkpoints.decode_hwm(entry.file.pread(checkpoints.MAX_NUMBER_BYTES + 1, 0))
+    except FormatError:
+        return True
+    return False
 
 
 def _measure_index(entry: SourceFile) -> int:

@@ -133,13 +133,15 @@ def scan_journal(
     profile: Profile = THIS_RELEASE,
     *,
     summarize_finished: bool = False,
+    start: int = 0,
 ) -> JournalScan:
     """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception.
 
     With ``summarize_finished``, finished transactions do not keep the content of their records.
+    The frames before the position ``start`` are left out.
     """
     scan = JournalScan(size, summarize_finished)
-    position = 0
+    position = start
     try:
         while position < size:
             next_position = _read_frame(source, scan, position, profile)

@@ -119,6 +119,10 @@ class Cut:
         self._out_of_danger: set[str] = set()
         #: Directories of deleted topics that could not be removed.
         self.excluded_directories: Collection[str] = ()
+        #: Can the reader do without this top directory, if the broker may not list it?
+        self.is_optional: Callable[[str], bool] = lambda _directory: False
+        #: The optional directories of which the listing lacks entries.
+        self.unlisted_directories: set[str] = set()
         #: Why the cut has ended, or ``None``.
         self.end_reason: str | None = None
 
@@ -244,7 +248,9 @@ class Cut:
             names = self._files.list_directory(self._root + directory)
         except (FileNotFoundError, PermissionError) as error:
             if isinstance(error, PermissionError) and not _is_ignored(directory):
-                raise
+                if not (top := directory.partition("/")[0]) or not self.is_optional(top):
+                    raise
+                self.unlisted_directories.add(top)
             names = []
         if _is_ignored(directory) and not _has_segment_file(names):
             return []  # lost+found or the snapshots of a file system, and not a topic of that name

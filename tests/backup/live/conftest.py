@@ -7,6 +7,7 @@ import subprocess
 from itertools import count
 
 import pytest
+from server.running import wait_for
 from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
 
@@ -17,6 +18,7 @@ from cursus.client.sync import Client, Consumer, EventStore, Producer
 
 #: Four records fill a segment.
 SETTINGS = {"log_segment_bytes": 4500, "log_index_size_bytes": 1 << 20}
+COMPACTING = {"log_compaction_check_interval_ms": 50, "log_min_cleanable_dirty_ratio": 0.01}
 HOUR_MS = 3_600_000
 
 
@@ -101,6 +103,17 @@ class Shop:
         numbers = read_numbers(self.root / "trial", topic)
         self.run("chmod -R u+w none; rm -rf none trial")
         return numbers
+
+
+def change_bytes(path, old, new):
+    path.chmod(0o600)
+    with path.open("r+b") as file:
+        file.seek(file.read().index(old))
+        file.write(new)
+
+
+def wait_for_compaction(log):
+    wait_for(lambda: log.with_name(f"{log.name}.compacted-{log.stat().st_size}").exists())
 
 
 def read_numbers(log_dir, topic="orders"):

@@ -1,5 +1,6 @@
 """A live copy follows the work of a broker, and no damage."""
 
+import json
 import os
 import shutil
 import signal
@@ -8,13 +9,13 @@ import time
 import pytest
 from server.running import wait_for
 
+from backup.live.conftest import COMPACTING, change_bytes, wait_for_compaction
 from cursus import layout
 from cursus.backup.live.update import LiveCopy
 from cursus.client.sync import Client, EventStore
 
 pytestmark = pytest.mark.slow
 SNAPSHOTS = layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_SNAPSHOTS)
-COMPACTING = {"log_compaction_check_interval_ms": 50, "log_min_cleanable_dirty_ratio": 0.01}
 RETAINING = {"log_retention_check_interval_ms": 50}
 FOREIGN, GONE, SHORTER = "was emptied, restored", "is gone, but the broker", "has lost or changed"
 
@@ -22,17 +23,6 @@ FOREIGN, GONE, SHORTER = "was emptied, restored", "is gone, but the broker", "ha
 def remove_segment(log):
     for path in log.parent.glob(f"{log.stem}.*"):
         path.unlink()
-
-
-def change_bytes(path, old, new):
-    path.chmod(0o600)
-    with path.open("r+b") as file:
-        file.seek(file.read().index(old))
-        file.write(new)
-
-
-def wait_for_compaction(log):
-    wait_for(lambda: log.with_name(f"{log.name}.compacted-{log.stat().st_size}").exists())
 
 
 @pytest.mark.parametrize(
@@ -155,7 +145,7 @@ def test_the_updates_go_on_when_the_volume_is_back(shop):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda client: client.create_topic("later", 1), "has lost the topic later"),
+        (lambda client: client.create_topic("later", 1), "later/ .* has lost the topic"),
         (lambda client: client.create_topic("orders", 2), "has gone back"),
     ],
 )
@@ -181,7 +171,7 @@ def test_a_rollback_to_before_a_topic_is_not_taken_for_its_deletion(shop):
     shop.stop()
     shop.run(f"cp -a older logs/{layout.MANIFEST}; rm -r logs/later")
     shop.start()
-    shop.require_refusal("has lost the topic later")
+    shop.require_refusal("later/ .* has lost the topic")
 
 
 def test_a_changed_record_does_not_reach_the_copy(shop):
@@ -335,3 +325,162 @@ def test_a_live_copy_is_never_repaired_itself(shop, name):
     shop.run("cursus backup --log-dir logs -o nightly")
     command = f"cursus repair --log-dir {name} --from nightly --archive damaged --execute"
     assert "is a live copy, which must stay" in " ".join(shop.run(command, [1]).split())
+
+
+def test_an_expired_log_without_its_index_is_not_taken_for_retention(shop):
+    limit = {"log_retention_bytes": 6000}
+    shop.stop()
+    (log := shop.list_logs("orders")[0]).unlink()
+    shop.start(**limit)
+    shop.require_refusal(f"{log.name} {GONE}")
+
+
+def test_later_compaction_does_not_hide_damage(shop):
+    shop.start(log_record_checksums=False)
+    shop.send("prices", 1, key="milk")
+    shop.send("prices", 9, key="pear")
+    shop.copy.update()
+    log = shop.list_logs("prices")[0]
+    shop.run(f"sed -i s/milk/pear/ {log}")  # so compaction drops the only price of milk
+    shop.require_refusal(SHORTER)
+    shop.start(**COMPACTING)
+    wait_for_compaction(log)
+    shop.require_refusal(SHORTER)
+
+
+def alter_topic(shop, topic, **policy):
+    with Client(shop.broker.address) as client:
+        client.create_topic(topic, **policy)
+
+
+@pytest.mark.parametrize(
+    "sequel",
+    [
+        lambda shop, client: client.delete_topic("orders"),
+        lambda shop, client: (client.delete_topic("orders"), client.create_topic("orders", 1)),
+        lambda shop, client: (shop.run("cp -a nightly logs/orders"), client.create_topic("new", 1)),
+    ],
+    ids=["deleted", "created again", "older directory"],
+)
+def test_a_lost_topic_directory_is_remembered(shop, sequel):
+    shop.run("cp -a logs/orders nightly")
+    shop.send("orders", 2)
+    shop.copy.update()
+    shop.run("rm -rf logs/orders")
+    shop.require_refusal(f"^orders/ {GONE}")
+    with Client(shop.broker.address) as client:
+        sequel(shop, client)
+    shop.require_refusal(f"^orders/.* {GONE}")
+    assert shop.restore() == shop.sent["orders"]
+
+
+def test_the_updates_go_on_when_a_topic_directory_is_put_back_from_the_copy(shop):
+    shop.run("rm -rf logs/orders")
+    shop.require_refusal(f"^orders/ {GONE}")
+    shop.stop()
+    shop.run("cp -a live/current/backup/orders logs")
+    shop.start()
+    shop.send("orders")
+    shop.copy.update()
+    assert shop.restore() == shop.sent["orders"]
+
+
+def test_a_topic_that_the_manifest_has_lost_is_remembered(shop):
+    shop.run(f"cp -a logs/{layout.MANIFEST} older")
+    with Client(shop.broker.address) as client:
+        client.create_topic("later", 1)
+    shop.copy.update()
+    shop.stop()
+    shop.run(f"cp -a older logs/{layout.MANIFEST}; rm -r logs/later")
+    shop.start()
+    shop.require_refusal("has lost the topic")
+    alter_topic(shop, "orders", retention_hours=1000)  # the manifest is no longer an older one
+    shop.require_refusal("has lost the topic")
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_the_updates_go_on_when_the_broker_has_written_its_manifest_again(shop, is_copied):
+    shop.run(f"cp -a logs/{layout.MANIFEST} older")
+    with Client(shop.broker.address) as client:
+        client.create_topic("later", 1)
+    shop.send("later", 2)
+    if is_copied:
+        shop.copy.update()
+    shop.run(f"cp older logs/{layout.MANIFEST}")
+    shop.require_refusal("later/ .* has lost the topic")
+    alter_topic(shop, "later", retention_hours=1000)
+    shop.copy.update()
+    assert shop.restore("later") == shop.sent["later"]
+
+
+def require_copy_of_the_rest(shop, topic):
+    shop.copy.update()
+    copied = sorted(it.name for it in shop.backup.glob(f"{topic}/*.log"))
+    assert copied == [it.name for it in shop.list_logs(topic)]
+    assert shop.restore(topic)[-1] == shop.sent[topic][-1]
+
+
+def test_the_copy_follows_retention_before_a_restart_with_a_higher_limit(shop):
+    shop.start(log_retention_bytes=20_000, **RETAINING)
+    shop.copy.update()
+    oldest = shop.list_logs("orders")[0]
+    shop.send("orders", 12)
+    wait_for(lambda: not oldest.exists())
+    shop.start(log_retention_bytes=1 << 30)
+    require_copy_of_the_rest(shop, "orders")
+
+
+def test_the_copy_follows_a_purge_before_a_restart(shop):
+    shop.start(**RETAINING)
+    alter_topic(shop, "orders", retention_bytes=1)
+    wait_for(lambda: len(shop.list_logs("orders")) == 1)
+    alter_topic(shop, "orders", retention_bytes=0)
+    shop.start()
+    require_copy_of_the_rest(shop, "orders")
+
+
+def test_the_copy_follows_compaction_before_a_change_of_the_policy_and_a_restart(shop):
+    shop.send("prices", 18, key="tea")
+    shop.copy.update()
+    shop.start(**COMPACTING)
+    wait_for(lambda: len(shop.list_logs("prices")) <= 3)
+    alter_topic(shop, "prices", cleanup_policy="delete")
+    shop.start()
+    require_copy_of_the_rest(shop, "prices")
+
+
+def forget_limits(shop):
+    """Give the copy the state that version 0.27.0 writes."""
+    path = shop.folder / "current/state.json"
+    state = json.loads(path.read_text())
+    del state["limits"]
+    path.write_text(json.dumps(state))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        forget_limits,
+        lambda shop: shop.start(log_retention_hours=1000),
+        lambda shop: alter_topic(shop, "orders", retention_hours=1000),
+    ],
+)
+def test_changed_settings_excuse_no_segment_that_none_of_them_removes(shop, change):
+    change(shop)
+    shop.stop()
+    remove_segment(log := shop.list_logs("orders")[0])
+    shop.start(log_retention_hours=2000)
+    shop.require_refusal(f"{log.name} {GONE}")
+
+
+def test_the_copy_follows_a_journal_whose_open_transaction_has_expired(shop):
+    shop.start(transactional_id_expiration_ms=1000)
+    with Client(shop.broker.address) as client, client.transaction("slow") as transaction:
+        transaction.put("prices", "tea", key="tea")
+        shop.copy.update()
+    assert b"slow" in (shop.backup / layout.JOURNAL).read_bytes()
+    while b"slow" in (shop.logs / layout.JOURNAL).read_bytes():
+        shop.start(transactional_id_expiration_ms=1000)
+    shop.start()  # with a longer period
+    shop.copy.update()
+    assert b"slow" not in (shop.backup / layout.JOURNAL).read_bytes()

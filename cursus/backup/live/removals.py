@@ -1,0 +1,88 @@
+"""Decide which segments of a live copy an earlier run of the broker can have removed.
+
+A running broker knows which segments it still has. But no file says which ones it has removed
+before its last start, so this module applies the rules of retention and compaction to the copy's
+listing. The settings may have changed meanwhile, so both the earlier and the current ones count.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from cursus import layout
+from cursus.backup.live.state import CopiedFile, Limits
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.replay.retention_rules import Segment, count_expired, has_retention
+from cursus.settings.logs import COMPACT, LogSettings, topic_settings
+from cursus.storage.disk.durable import FileStatus
+
+
+def list_possible_settings(
+    before: TopicDefinition, now: TopicDefinition, limits: Sequence[Limits]
+) -> list[LogSettings]:
+    """Return the settings that a topic can have had since the last update."""
+    defaults = (
+        LogSettings(log_retention_hours=it.retention_hours, log_retention_bytes=it.retention_bytes)
+        for it in limits
+    )
+    settings = [topic_settings(it, topic) for it in defaults for topic in (before, now)]
+    # Nothing is left of the revisions in between, such as a low limit that has purged the topic.
+    if now.revision > before.revision + 1 and not now.event_sourcing:
+        settings.append(LogSettings(log_retention_bytes=1, log_cleanup_policy="compact,delete"))
+    return settings
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionHistory:
+    """The logs that a partition has in the copy (``copied``) and in the cut (``left``).
+
+    Both are sorted from the oldest. ``old_files`` and ``files`` have their status.
+    """
+
+    topic: str
+    settings: Sequence[LogSettings]
+    copied: Sequence[str]
+    left: Sequence[str]
+    old_files: Mapping[str, CopiedFile]
+    files: Mapping[str, FileStatus]
+
+    def find_removable(self) -> Iterator[str]:
+        """Yield the logs of the copy that a broker can have removed."""
+        if not self.left:
+            return
+        oldest = [path for path in self.copied if path < self.left[0]]
+        expired = max(self._count_expired(it, oldest) for it in self.settings)
+        for number, path in enumerate(self.copied):
+            # A broker removes only closed segments, and each together with its index.
+            is_gone_whole = path < self.left[-1] and layout.index_of_log(path) not in self.files
+            if is_gone_whole and (number < expired or self._may_be_emptied(path)):
+                yield path
+
+    @property
+    def _is_compacted(self) -> bool:
+        return any(COMPACT in it.policies for it in self.settings)
+
+    def _count_expired(self, settings: LogSettings, oldest: Sequence[str]) -> int:
+        """Count those of the ``oldest`` logs that can be gone after retention by now."""
+        # The copy's active segment can have grown beyond any limit.
+        growth = {self.copied[-1]: max(settings.log_retention_bytes, 0) + 1}
+        stamps = {path: self.old_files[path].stamp for path in oldest}
+        segments = [
+            Segment(it.size + growth.get(path, 0), it.mtime_ns) for path, it in stamps.items()
+        ]
+        segments += (Segment(self.files[it].size, self.files[it].mtime_ns) for it in self.left)
+        count = min(count_expired(settings, self.topic, segments, time.time_ns()), len(oldest))
+        if not self._is_compacted or not has_retention(settings, self.topic):
+            return count
+        # Compaction can have emptied the logs after an expired one, and can have shrunk the
+        # partition since it exceeded its limit.
+        return len(oldest) if count or settings.log_retention_bytes > 0 else 0
+
+    def _may_be_emptied(self, path: str) -> bool:
+        """Compaction removes an emptied segment, but only behind a compacted one."""
+        return self._is_compacted and any(
+            it < path and layout.compaction_marker(it, self.files[it].size) in self.files
+            for it in self.left
+        )

@@ -327,7 +327,7 @@ def test_a_live_copy_is_never_repaired_itself(shop, name):
     assert "is a live copy, which must stay" in " ".join(shop.run(command, [1]).split())
 
 
-def test_an_expired_log_without_its_index_is_not_taken_for_retention(shop):
+def test_an_expired_log_whose_index_stays_is_not_taken_for_retention(shop):
     limit = {"log_retention_bytes": 6000}
     shop.stop()
     (log := shop.list_logs("orders")[0]).unlink()
@@ -337,11 +337,10 @@ def test_an_expired_log_without_its_index_is_not_taken_for_retention(shop):
 
 def test_later_compaction_does_not_hide_damage(shop):
     shop.start(log_record_checksums=False)
-    shop.send("prices", 1, key="milk")
     shop.send("prices", 9, key="pear")
     shop.copy.update()
     log = shop.list_logs("prices")[0]
-    shop.run(f"sed -i s/milk/pear/ {log}")  # so compaction drops the only price of milk
+    shop.run(f"sed -i 0,/xxx/s//xyx/ {log}")  # compaction will drop this record
     shop.require_refusal(SHORTER)
     shop.start(**COMPACTING)
     wait_for_compaction(log)

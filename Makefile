@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak busy survive deployments bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips live-copy fuzz incidents crash simulate programs soak busy survive deployments bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -184,6 +184,10 @@ campaigns: setup
 # 1,000 flipped bits and 200 zeroed or stale sectors in the logs of a real broker.
 flips: setup
 	@$(CAMPAIGN) flips
+
+# 1,000 seeds of updates of a live copy, between ordinary work, accidents and repairs.
+live-copy: setup
+	@$(CAMPAIGN) live-copy
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
 # contradict each other. CONTRADICTIONS=N starts another number of them.

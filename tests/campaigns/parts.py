@@ -88,6 +88,12 @@ PARTS = (
         sample="--first {seed} --count 60 --jobs 1",
     ),
     Part(
+        "live-copy",
+        "campaigns.live_copy.campaign",
+        full="--count 1000 --jobs {jobs}",
+        sample="--first {seed} --count 60 --jobs 1",
+    ),
+    Part(
         "fuzz/contradictions",
         "pytest tests/campaigns/contradictions/test_contradictions.py",
         full="--contradictions 100000 -n {jobs}",

@@ -51,7 +51,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
 @pytest.mark.parametrize(
     ("target", "parts", "ending"),
     [
-        ("campaigns SEED=7", 27, "--campaign-seed 248625622"),
+        ("campaigns SEED=7", 28, "--campaign-seed 248625622"),
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
         ("incidents JOBS=4", 7, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
@@ -65,6 +65,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
         ("soak", 2, "soak.campaign --minutes 15)"),
         ("soak MINUTES=5", 1, "test_beside_a_broker.py -s --minutes 60 --minutes 5"),
         ("busy", 2, "--restores 20 --readers 18)"),
+        ("live-copy", 1, "live_copy.campaign --count 1000 --jobs 2)"),
         ("survive", 1, "test_tasks.py -s --full-size"),
     ],
 )

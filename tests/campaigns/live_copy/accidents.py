@@ -40,10 +40,12 @@ WEIGHTS = STRAYS | {
     "conflict_copies": 1,
     "cut_log": 4,
     "flip_length": 1,
-    "spoil_file": 14,
+    "spoil_file": 24,
 }
-#: A part of the name of each kind of file that ``spoil_file`` hits.
-KINDS = (".compacted-", "_epoch", ".hwm", ".index", ".crc", ".producers", ".dat", JOURNAL, MANIFEST)
+#: A part of the name of each kind of file that ``spoil_file`` hits, with its weight.
+KINDS = {".compacted-": 4, "_epoch": 3, ".hwm": 3, JOURNAL: 2} | dict.fromkeys(
+    (".index", ".crc", ".producers", ".dat", MANIFEST), 1
+)
 
 
 class Accident(FaultScenario):
@@ -52,10 +54,11 @@ class Accident(FaultScenario):
     ``nights`` are earlier states of the directory. Raises :class:`NoFileError`.
     """
 
-    #: Has no update seen it yet, has the broker started before one did, and has one accepted it?
-    is_new, precedes_start, is_followed = True, False, False
-    #: The files of the live copy at the time of the accident.
+    #: Has no update seen it yet, and has the broker started before one did?
+    is_new, precedes_start = True, False
+    #: The files of the live copy at the time of the accident, and the time of its manifest.
     copied: Files
+    copied_manifest_ns: int
 
     def __init__(self, rng, log_dir: Path, nights: list[Files], name, *arguments):
         self.rng, self.log_dir, self.name = rng, log_dir, name
@@ -159,7 +162,7 @@ class Accident(FaultScenario):
     frame = Incident.frame
 
     def spoil_file(self):
-        kind = self.rng.choice([kind for kind in KINDS if any(kind in it for it in self.files)])
+        (kind,) = self.rng.choices([*KINDS], [*KINDS.values()])
         name = self.pick(it for it in self.files if kind in it)
         data, size = self.files.pop(name)
         how = self.rng.choice(["lost", "emptied", "zeroed"])

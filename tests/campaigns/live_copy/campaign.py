@@ -25,12 +25,12 @@ from random import Random
 from unittest.mock import patch
 
 from campaigns.incidents.history import copy_of
-from campaigns.incidents.scenarios import NoFileError
+from campaigns.incidents.scenarios import MANIFEST, NoFileError
 from campaigns.incidents.seeds import Campaign
 from campaigns.live_copy import accidents, limits
 from campaigns.live_copy.broker import FAILURES, MINUTE, Broker, Clock, Fuse
 from campaigns.live_copy.ledger import Ledger
-from campaigns.live_copy.work import SETTINGS, TOPICS, NoStartError, Work
+from campaigns.live_copy.work import SETTINGS, NoStartError, Work
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.update import LiveCopy
@@ -78,8 +78,7 @@ class Seed:
 
     def run(self):
         self.do("start")
-        for topic in TOPICS:
-            self.do(*(["append_event"] if "event_sourcing" in TOPICS[topic] else ["send", topic]))
+        self.note(self.work.set_up())
         self.nights = [copy_of(self.logs)] * 2
         self.begin_copy()
         for _ in range(2):
@@ -132,9 +131,10 @@ class Seed:
     def make_copier(self, disk=None):
         return LiveCopy(str(self.logs), str(self.folder), disk)
 
-    def update(self, violation="refused"):
+    def update(self, violation="refused") -> bool:
+        """Return whether the copy has followed."""
         if not self.broker.storage:
-            return
+            return False
         chance = self.rng.random()
         if chance < 0.15:
             self.attempt_update(self.make_copier(Durable(Fuse(CopierKilled(), chance * 300))))
@@ -143,12 +143,13 @@ class Seed:
             self.note("start a new copier")
         error = self.attempt_update(self.copy)
         if self.is_damaged:
-            return
+            return not error
         if error:
             raise ViolationError(f"{violation}: {error}")
         if missing := self.ledger.owed - self.held:
             raise ViolationError(f"stale: the copy lacks {self.ledger.describe(missing)}")
         self.positions = dict(self.ledger.positions)
+        return True
 
     def attempt_update(self, copy):
         """Return the error of the update, if it has one."""
@@ -182,7 +183,6 @@ class Seed:
             self.work.compacted.clear()
             for accident in self.accidents:
                 accident.is_new = False
-                accident.is_followed |= not error
         return error
 
     def check_restore(self):
@@ -243,7 +243,7 @@ class Seed:
             name = self.work.draw(accidents.WEIGHTS)
             if not (name == "zero_tail" and self.broker.storage):  # it stands for a power cut
                 self.suffer(name)
-        first, is_busy = self.accidents[0], rng.random() < 0.6
+        first, is_busy, checked = self.accidents[0], rng.random() < 0.6, None
         for number in range(rng.randint(1, 3)):
             if first.name == "lose_topic" and number == 1:
                 self.replace_lost_topic(first.dropped[0].rstrip("/"))
@@ -255,15 +255,17 @@ class Seed:
                     self.do(rng.choice(["retain", "compact", "pause"]))
             if rng.random() < 0.2:
                 self.do("restart")
-            self.update()
-        if any(it.is_followed for it in self.accidents) or rng.random() < 0.2:
-            self.check_restore()
+            # The broker may soon write a damaged file again, so check each state of the copy.
+            if self.update() and (copied := copy_of(self.backup)) != checked:
+                self.check_restore()
+                checked = copied
 
     def suffer(self, name, *arguments):
         with suppress(NoFileError):
             accident = accidents.Accident(self.rng, self.logs, self.nights, name, *arguments)
             accident.apply(self.make_path("trash"))
             accident.copied = copy_of(self.backup)
+            accident.copied_manifest_ns = (self.backup / MANIFEST).stat().st_mtime_ns
             self.accidents.append(accident)
             self.counts["accidents"] += 1
             self.counts[f"accidents: {name}"] += 1

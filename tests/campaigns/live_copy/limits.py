@@ -81,12 +81,12 @@ def _is_in_older_topic(seed, accident, log) -> bool:
         folder in it.dropped and any(name.startswith(folder) for name in it.files)
         for it in seed.accidents
     )
-    has_changed = (seed.logs / MANIFEST).read_bytes() != accident.copied[MANIFEST][0]
+    has_changed = (seed.logs / MANIFEST).stat().st_mtime_ns != accident.copied_manifest_ns
     return folder in accident.dropped and is_replaced and has_changed
 
 
 _LOSSES = {
+    Limit.OLDER_TOPIC: _is_in_older_topic,
     Limit.VANISHED_SEGMENTS: _has_vanished,
     Limit.CUT_BEFORE_COMPACTION: _was_cut_and_compacted,
-    Limit.OLDER_TOPIC: _is_in_older_topic,
 }

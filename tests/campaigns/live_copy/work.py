@@ -110,6 +110,12 @@ class Work:
         for offset, record in enumerate(records, first):
             self.ledger.records[record.payload] = Place(*where, offset, record.key)
 
+    def set_up(self):
+        """Most seeds begin with a truncated topic and a compacted segment, for their markers."""
+        steps = [self.truncate_topic()] if self.rng.random() < 0.7 else []
+        steps += [self.send(topic) for topic in (*TOPICS, "offers") if topic != EVENTS]
+        return "; ".join([*steps, self.append_event(), self.roll(), self.compact()])
+
     # -- applications ----------------------------------------------------------------------
 
     def send(self, topic=None):

@@ -2,25 +2,36 @@
 
 A running broker knows which segments it still has. But no file says which ones it has removed
 before its last start, so this module applies the rules of retention and compaction to the copy's
-listing. The settings may have changed meanwhile, so both the earlier and the current ones count.
+listing. The settings may have changed meanwhile, so all that the broker has had since then count.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from cursus import layout
-from cursus.backup.live.state import CopiedFile, Limits
+from cursus.backup.channel import BrokerFacts, Limits
+from cursus.backup.live.state import CopiedFile, State
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.retention_rules import Segment, count_expired, has_retention
 from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 from cursus.storage.disk.durable import FileStatus
 
 
+def list_limits_since(old: State, facts: BrokerFacts) -> set[Limits]:
+    """Return the known limits of the broker, from the last update until now.
+
+    Those that neither the copy nor the broker remembers excuse nothing.
+    """
+    later_runs = takewhile(lambda run: run.run_id != old.run_id, reversed(facts.recent_runs))
+    return {old.limits or facts.limits, facts.limits, *(it.limits for it in later_runs)}
+
+
 def list_possible_settings(
-    before: TopicDefinition, now: TopicDefinition, limits: Sequence[Limits]
+    before: TopicDefinition, now: TopicDefinition, limits: Iterable[Limits]
 ) -> list[LogSettings]:
     """Return the settings that a topic can have had since the last update."""
     defaults = (

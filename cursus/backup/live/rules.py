@@ -25,7 +25,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live import removals, rewrites
 from cursus.backup.live.source import UpdateSource
-from cursus.backup.live.state import CopiedTopic, Limits, State, classify, identify, take_stamp
+from cursus.backup.live.state import CopiedTopic, State, classify, identify, take_stamp
 from cursus.findings import FormatError
 from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -90,9 +90,7 @@ class Rules:
             for it in definitions
             if (directory := source.directories.get(it.name))
         }
-        self.limits = Limits.from_facts(source.facts)
-        #: A copy from before version 0.31.0 does not know its limits, which excuses nothing.
-        self._known_limits = [old.limits or self.limits, self.limits]
+        self._known_limits = removals.list_limits_since(old, source.facts)
         self._lost_topics = {it: why for it in old.topics if (why := self._find_topic_loss(it))}
         self._continued_topics = {
             it for it in old.topics if it not in self._lost_topics and not self._is_removed(it)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Literal, Self, TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
 from cursus import layout
-from cursus.backup.channel import BrokerFacts
+from cursus.backup.channel import Limits
 from cursus.backup.copy_files import BackupError
 from cursus.storage.disk.durable import Durable, FileStatus
 
@@ -49,23 +49,6 @@ class CopiedTopic(msgspec.Struct, frozen=True, array_like=True):
     directory: Identity
     lifecycle_epoch: int
     revision: int
-
-
-class Limits(msgspec.Struct, frozen=True):
-    """The broker's settings that let it give up data."""
-
-    retention_hours: float
-    retention_bytes: int
-    transactional_id_expiration_ms: int
-
-    @classmethod
-    def from_facts(cls, facts: BrokerFacts) -> Self:
-        """Return those of the running broker."""
-        return cls(
-            facts.log_retention_hours,
-            facts.log_retention_bytes,
-            facts.transactional_id_expiration_ms,
-        )
 
 
 class State(msgspec.Struct):

@@ -156,7 +156,7 @@ class _Update:
                 missing_logs=sorted(source.facts.missing_logs),
                 topics=self._rules.topics,
                 files=self._files,
-                limits=self._rules.limits,
+                limits=source.facts.limits,
             )
             self._spare.place_files(state)
             self._check_startup()

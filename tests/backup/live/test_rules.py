@@ -425,7 +425,16 @@ def test_the_copy_follows_retention_before_a_restart_with_a_higher_limit(shop):
     oldest = shop.list_logs("orders")[0]
     shop.send("orders", 12)
     wait_for(lambda: not oldest.exists())
+    # As on a file system without extended attributes, only the copy knows the earlier limit.
+    os.setxattr(shop.logs / layout.LOG_DIR_LOCK, "user.cursus.runs", b"\xff")
     shop.start(log_retention_bytes=1 << 30)
+    require_copy_of_the_rest(shop, "orders")
+
+
+def test_the_copy_follows_the_retention_of_a_run_that_it_has_missed(shop):
+    shop.start(log_retention_bytes=1, **RETAINING)
+    wait_for(lambda: len(shop.list_logs("orders")) == 1)
+    shop.start()
     require_copy_of_the_rest(shop, "orders")
 
 
@@ -456,10 +465,17 @@ def forget_limits(shop):
     path.write_text(json.dumps(state))
 
 
+def lower_the_limit_earlier(shop):
+    for settings in ({"log_retention_bytes": 1}, {}):
+        shop.start(**settings)
+        shop.copy.update()
+
+
 @pytest.mark.parametrize(
     "change",
     [
         forget_limits,
+        lower_the_limit_earlier,
         lambda shop: shop.start(log_retention_hours=1000),
         lambda shop: alter_topic(shop, "orders", retention_hours=1000),
     ],

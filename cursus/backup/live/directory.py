@@ -15,6 +15,7 @@ from typing import Final
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
+from cursus.backup.live.lock_holder import describe_lock_holder
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.spare import is_side
 from cursus.backup.live.state import read_document, write_document
@@ -164,6 +165,6 @@ def wait_for_lock(directory: Path) -> Iterator[None]:
                 stack.enter_context(lock_folder(directory))
                 break
             if time.monotonic() > deadline:
-                raise CopyInUseError(f"another command is using {directory}")
+                raise CopyInUseError(describe_lock_holder(directory))
             time.sleep(0.05)
         yield

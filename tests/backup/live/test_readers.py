@@ -2,8 +2,10 @@
 
 import os
 import re
+import signal
 import sqlite3
-from contextlib import closing, suppress
+import subprocess
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
@@ -14,6 +16,7 @@ from cursus.cli import storage
 from cursus.cli.main import main as cursus
 from cursus.client.sync import Client, Consumer
 from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.directory_lock import lock_folder
 from inspect_db.cli.program import run as inspect_db
 from inspect_db.load import BuildOptions
 from inspect_db.load.watch import watch
@@ -99,6 +102,71 @@ def test_the_copy_does_not_overtake_the_directory_it_is_compared_with(
     monkeypatch.setattr(LogDirectory, "_walk", walk_and_update)
     assert inspect_db(command.split()) == 0
     assert not re.search("left out|newer backup", "".join(capsys.readouterr()))
+
+
+def test_diff_compares_the_records_of_one_update(shop, updates, capsys):
+    shop.run(f"cursus backup --log-dir {COPY} -o earlier")
+    shop.send("orders", 3)
+    shop.copy.update()
+    inspect_db(["diff", "earlier", COPY])
+    assert (updates[0], "gains 3 records" in capsys.readouterr().out) == (True, True)
+
+
+@contextmanager
+def running_reader(side):
+    """It has locked the side, and ends after a line of input."""
+    words = ["flock", "--shared", side, "sh", "-c", "echo; read -r line", "a\nb"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(words, start_new_session=True, **pipes) as reader:
+        try:
+            reader.stdout.readline()
+            yield reader
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(reader.pid, signal.SIGKILL)
+
+
+def read_complaint(side):
+    with pytest.raises(CopyInUseError) as error, directory.wait_for_lock(side):
+        pass
+    return str(error.value)
+
+
+def test_a_reader_that_holds_up_the_updates_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
+    with running_reader(tmp_path) as reader:
+        running = read_complaint(tmp_path)
+        assert f"process {reader.pid}, `flock --shared {tmp_path} sh -c 'echo; " in running
+        assert ("stopped" in running, running.isprintable()) == (False, True)
+        os.killpg(reader.pid, signal.SIGSTOP)
+        os.waitpid(reader.pid, os.WUNTRACED)
+        advice = re.search("is stopped.*`(kill .*)`", read_complaint(tmp_path))[1]
+        subprocess.run(["sh", "-c", advice], check=True)
+        reader.communicate(b"\n", timeout=60)
+    with directory.wait_for_lock(tmp_path):
+        pass
+
+
+def test_an_update_that_waits_for_a_reader_is_not_blamed(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
+    (tmp_path / "a").mkdir()
+    with lock_folder(tmp_path), running_reader(tmp_path / "a") as reader:
+        assert f"process {reader.pid}," in read_complaint(tmp_path)
+        (tmp_path / "current").symlink_to("a")  # a reader of this side holds up nothing
+        assert f"process {os.getpid()}," in read_complaint(tmp_path)
+
+
+def test_a_reader_whose_process_cannot_be_read_is_not_guessed(tmp_path, monkeypatch):
+    """The kernel lists the process that has taken a lock, even if only its child has it now."""
+    monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
+    with running_reader(tmp_path) as reader:
+        reader.kill()
+        reader.wait()
+        assert "`fuser -v" in read_complaint(tmp_path)
+    (other := tmp_path / "other").mkdir()
+    monkeypatch.setattr("cursus.evidence.fs.lock_probe._PROC_LOCKS", os.devnull)
+    with lock_folder(other):
+        assert "in another container" in read_complaint(other)
 
 
 def test_no_command_replaces_the_copy(shop):

@@ -1,31 +1,42 @@
-"""``cursus backup --update``: update a live copy once or repeatedly, and say how that went."""
+"""``cursus backup --update``: update a live copy once or repeatedly, and say how that went.
+
+A failure is logged only once, so ``systemctl status`` and the nightly run also show it.
+"""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.directory import CopyInUseError
+from cursus.backup.live.health import is_stale, read_losses, record_interval
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.update import LiveCopy
+from cursus.backup.series.request import Request
 from cursus.backup.sources import BrokerNotReadyError
+from cursus.backup.staging import describe_os_error
 from cursus.cli.output import print_message
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import recognise
-from cursus.evidence.live_copy import read_update_time
+from cursus.evidence.live_copy import BACKUP, CURRENT, NAME_IN_SERIES, read_update_time
 from cursus.formats import timestamps
 from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
+from cursus.host.systemd import send_status
+from cursus.host.threads import FileThreads
 
 _PASSING: Final = (BrokerNotReadyError, CopyInUseError)
 #: After such an error, the next attempt comes after at most this many seconds.
 _RETRY_SECONDS: Final = 5
+#: A nightly run waits this long for the disk of the copy.
+HUNG_SECONDS = 60.0
 
 
 def run_updates(
@@ -42,13 +53,24 @@ def run_updates(
     last_problem: list[str] | None = None
     while True:
         began, interval, problem = time.monotonic(), every or 0, []
+        now = _format_time(time.time())
+        if every and not last_problem:  # a problem stays in the status until it has ended
+            send_status(f"Updating since {now}")
         _leave_root(log_dir)
         try:
             new_bytes = copy.update()
         except BackupError as error:
+            status = _format_failed_status(copy, error)
             is_waiting = every is not None and isinstance(error, _PASSING)
             problem = [f"waiting: {error}"] if is_waiting else list(_describe_failure(copy, error))
             interval = min(interval, _RETRY_SECONDS) if is_waiting else interval
+        else:
+            # Unlike an age, a time stays true if the command hangs.
+            status = f"Up to date as of {now}"
+            if every:
+                record_interval(copy.disk, copy.directory.path, every)
+        if every:
+            send_status(status)
         if problem != last_problem:
             if not problem:
                 print_line(f"Copied {format_quantity(new_bytes, 'new byte')} to {copy.backup}")
@@ -69,26 +91,47 @@ def _leave_root(log_dir: str) -> None:
             owner.become()
 
 
+def _format_failed_status(copy: LiveCopy, error: BackupError) -> str:
+    when = _format_update_time(copy.path)
+    state = "REFUSED" if isinstance(error, RefusedError) else "NOT UPDATED"
+    return f"{state}, last update {when}: {error}" if when else f"{state}: {error}"
+
+
 def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
     yield f"error: the copy was not updated: {error}"
-    if not isinstance(error, RefusedError):
-        return
-    verdict = f"inspect-db verdict {quote(copy.log_dir)}"
+    if isinstance(error, RefusedError):
+        yield from _advise_on_refusal(copy.log_dir, copy.path)
+
+
+def _advise_on_refusal(
+    log_dir: str, path: Path, config: str | None = None, *, has_verdict: bool = False
+) -> Iterator[str]:
+    verdict = f"inspect-db verdict {quote(log_dir)}"
     check = "Check the log directory, with the broker's --config if it has one"
-    seconds = 0
-    with suppress(OSError):
-        seconds = int(read_update_time(copy.path))
-    if not seconds:
+    if config:  # without it, the loss of the oldest segments passes for retention
+        check, verdict = "Check the log directory with", f"{verdict} --config {quote(config)}"
+    if not (when := _format_update_time(path)):
         yield f"{check}: {verdict}"
         return
-    when = timestamps.format_rfc3339(timestamps.from_unix_ns(seconds * 10**9))
     yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
-    yield f"{check}: {verdict} --fill-from {quote(str(copy.backup))}"
+    if not has_verdict:
+        yield f"{check}: {verdict} --fill-from {quote(str(path / CURRENT / BACKUP))}"
     yield (
         "After `cursus repair`, the updates go on by themselves. If they are still refused then, "
         "or if you recover the log directory or accept it as it is, begin a new copy in an empty "
         "directory. Keep this one until then."
     )
+
+
+def _format_update_time(path: Path) -> str | None:
+    with suppress(OSError, ValueError):  # the latter for a time after the year 9999
+        if seconds := read_update_time(path):
+            return _format_time(seconds)
+    return None
+
+
+def _format_time(seconds: float) -> str:
+    return timestamps.format_rfc3339(timestamps.from_unix_ns(int(seconds) * 10**9))
 
 
 def _list_warnings(copy: LiveCopy) -> Iterator[str]:
@@ -99,3 +142,54 @@ def _list_warnings(copy: LiveCopy) -> Iterator[str]:
         elif os.stat(path).st_dev == os.stat(copy.log_dir).st_dev:
             yield f"warning: {path} is on the broker's disk, and would be lost with it"
     yield from (f"warning: {text}" for text in copy.attributes.warnings(path))
+
+
+def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list[str]:
+    """Return the warning of a nightly run about its live copy. A healthy copy, or none, has none.
+
+    If the run ``has_verdict``, it has printed one with the copy and the backups. A second one with
+    only the copy could give up records.
+    """
+    path = Path(request.folder, NAME_IN_SERIES)
+    if not os.path.lexists(path):
+        return []
+    # The copy has a disk of its own. If that hangs, the run must end, or no later one would start.
+    threads = FileThreads(1)
+    try:
+        lines = threads.submit(lambda: list(_describe_health(request, path, has_verdict)))
+        return lines.result(HUNG_SECONDS)
+    except TimeoutError:
+        cause = "its disk does not respond"
+    except OSError as error:
+        cause = describe_os_error(error, str(path))
+    except BackupError as error:
+        cause = str(error)
+    finally:
+        threads.shutdown(wait=False)
+    return [f"warning: the live copy {path} cannot be checked: {cause}"]
+
+
+def _describe_health(request: Request, path: Path, has_verdict: bool) -> Iterator[str]:
+    log_dir, subject = request.log_dir, f"warning: the live copy {path}"
+    if not path.is_dir():
+        yield f"{subject} is missing. Mount its disk, or remove the link if you keep no live copy"
+        return
+    if losses := read_losses(path):
+        yield f"{subject} refuses to follow the log directory: {_format_losses(losses)}"
+        config = request.config_file if request.has_complete_config_file() else None
+        yield from _advise_on_refusal(log_dir, path, config, has_verdict=has_verdict)
+    elif is_stale(path):
+        if when := _format_update_time(path):
+            yield f"{subject} is stale: its last update was at {when}"
+        else:
+            yield f"{subject} has no finished update"
+        yield (
+            "Check that the broker and the copy's service are running. To see why an update fails, "
+            f"run: cursus backup --log-dir {quote(log_dir)} --update {quote(str(path))}"
+        )
+
+
+def _format_losses(losses: Mapping[str, str]) -> str:
+    first = min(losses)
+    more = f" (one of {len(losses):,} damaged paths)" if len(losses) > 1 else ""
+    return f"{first} {losses[first]}{more}"

@@ -3,8 +3,10 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -12,18 +14,23 @@ import pytest
 from click.testing import CliRunner
 from server.running import wait_for
 
+from cursus import layout
 from cursus.backup.live import directory
+from cursus.backup.series.request import Request
+from cursus.cli import live_copy
 from cursus.cli.main import main
 
 UPDATE = "cursus backup --log-dir logs --update"
+NIGHTLY = "cursus backup --log-dir logs --series series"
 
 
 @contextmanager
-def running_service(shop):
+def running_service(shop, every="50ms", **variables):
     """Yield a function that waits for the next line with some words, and returns all lines."""
     output = shop.root / "output"
     program = Path(sys.executable).with_name("cursus")
-    words = [program, *UPDATE.split()[1:], "live", "--every", "0.05"]
+    words = [program, *UPDATE.split()[1:], "live", "--every", every]
+    env = os.environ | variables
 
     def wait_for_line(text):
         wait_for(lambda: text in "".join(output.read_text().splitlines()[-4:]))
@@ -31,7 +38,7 @@ def running_service(shop):
 
     with (
         output.open("w") as file,
-        subprocess.Popen(words, cwd=shop.root, stdout=file, stderr=file) as process,
+        subprocess.Popen(words, cwd=shop.root, env=env, stdout=file, stderr=file) as process,
     ):
         try:
             yield wait_for_line
@@ -51,12 +58,22 @@ def wait_for_updates(shop):
         ("--every 5 -o x", "--every needs --update"),
         ("--update x --series y", "--update takes only"),
         ("--update=", "The value of --update is empty"),
-        *((f"--update x --every {it}", "must be above 0") for it in ("0", "-1", "nan", "inf")),
+        *((f"--update x --every {it}", "not more than 0") for it in ("0", "-1s", "nan")),
+        *((f"--update x --every {it}", "at most one day") for it in ("86401", "25h", "inf")),
+        ("--update x --every soon", "is not a duration"),
     ],
 )
 def test_wrong_options_are_refused(options, message):
     result = CliRunner().invoke(main, ["backup", "--log-dir", "logs", *options.split()])
     assert (result.exit_code, message in result.output) == (2, True)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("60", 60), ("0.5", 0.5), ("2min", 120)])
+def test_the_interval_has_a_unit_or_is_in_seconds(monkeypatch, text, seconds):
+    calls = []
+    monkeypatch.setattr(live_copy, "run_updates", lambda *arguments: calls.append(arguments))
+    CliRunner().invoke(main, [*UPDATE.split()[1:], "live", "--every", text])
+    assert calls[0][2] == seconds
 
 
 @pytest.mark.slow
@@ -139,3 +156,102 @@ def test_the_advice_of_a_refusal_brings_back_the_records_and_a_new_copy(shop, ac
     shop.send("orders")
     shop.run(f"mv live old-copy; mkdir live; {UPDATE} live")
     assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.slow
+def test_systemd_has_the_state_of_the_copy(shop):
+    address, log = f"cursus-test-{os.getpid()}", shop.list_logs("orders")[1]
+
+    def wait_for_status(pattern):
+        wait_for(lambda: re.fullmatch(f"STATUS={pattern}", systemd.recv(4096).decode()))
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{address}")
+        systemd.settimeout(60)
+        with running_service(shop, NOTIFY_SOCKET=f"@{address}"):
+            wait_for_status(r"Updating since 2\S+Z")
+            wait_for_status(r"Up to date as of 2\S+Z")
+            log.rename(shop.root / "aside")
+            wait_for_status(rf"REFUSED, last update 2\S+Z: orders/{log.name} is gone.*")
+            assert all(b"REFUSED" in systemd.recv(4096) for _ in range(3))
+            (shop.root / "aside").rename(log)
+            wait_for_status("Up to date .*")
+            shop.stop()
+            wait_for_status(r"NOT UPDATED, last update 2\S+Z: no broker is ready .*")
+
+
+def link_into_series(shop):
+    shop.run("mkdir series; ln -s ../live series/live")
+
+
+def set_age(shop, minutes):
+    os.utime(shop.backup / layout.CHECKSUM_LIST, (time.time() - 60 * minutes,) * 2)
+
+
+@pytest.mark.slow
+def test_the_nightly_run_warns_of_a_stale_copy_until_its_advice_is_followed(shop):
+    link_into_series(shop)
+    set_age(shop, 11)
+    said = shop.run(NIGHTLY)
+    assert re.search(r"(?s)OK: .*warning: the live copy \S+/series/live is stale", said)
+    shop.run(re.search("cursus backup .*--update .*", said)[0])
+    assert "live copy" not in shop.run(NIGHTLY)
+
+
+@pytest.mark.slow
+def test_a_copy_is_stale_only_after_twice_a_long_interval(shop):
+    def is_stale(minutes):
+        set_age(shop, minutes)
+        return bool(live_copy.check_copy_of_series(Request("logs", f"{shop.root}/series")))
+
+    link_into_series(shop)
+    for every, limit in (("1h", 120), ("1min", 10)):
+        # Without systemd's socket, the updates go on.
+        with running_service(shop, every, NOTIFY_SOCKET=str(shop.root / "no")) as wait_for_line:
+            wait_for_line("Copied")
+        assert [is_stale(it) for it in (limit - 1, limit + 1, -limit - 1)] == [False, True, True]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("lost", "code"), [("*00.log", 1), ("*00.*", 0)])
+def test_the_nightly_run_shows_a_refusal_and_one_verdict(shop, lost, code):
+    """Without an earlier backup, only the copy knows of a whole segment that is gone."""
+    link_into_series(shop)
+    shop.stop()
+    shop.run(f"rm logs/orders/{lost}")
+    shop.start()
+    shop.run(f"{UPDATE} live", allowed=(1,))
+    (shop.root / "cursus.yaml").write_text(f"log_dir: {shop.logs}")
+    said = shop.run(f"{NIGHTLY} --config cursus.yaml", allowed=(code,))
+    assert re.search(r"warning: the live copy \S+ refuses .*: orders/\S+ is gone", said)
+    (verdict,) = re.findall("inspect-db verdict .*", said)
+    shop.stop()
+    steps = shop.run(verdict, allowed=(0, 4))
+    tools = "cursus repair|cursus replace|inspect-db recover"
+    shop.run("\n".join(re.findall(rf"(?m)^ {{8,}}((?:{tools}) .*)", steps)))
+    shop.start()
+    if "cursus repair" not in steps:
+        shop.run(f"mv live old-copy; mkdir live; {UPDATE} live; {NIGHTLY} --new-series")
+    shop.run(f"{UPDATE} live")
+    assert "live copy" not in shop.run(NIGHTLY)
+    assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.parametrize(
+    ("script", "warning"),
+    [
+        ("true", ""),
+        ("ln -s unmounted live", "is missing. Mount its disk"),
+        ("mkdir live", "has no finished update"),
+        ("mkdir live; echo [ > live/refusal.json", "cannot be checked"),
+        ("mkdir live; mkfifo live/refusal.json", "its disk does not respond"),
+    ],
+)
+def test_a_copy_that_cannot_be_read_only_gives_a_warning(tmp_path, monkeypatch, script, warning):
+    if "mkfifo" in script:
+        monkeypatch.setattr(live_copy, "HUNG_SECONDS", 0)
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    lines = live_copy.check_copy_of_series(Request("logs", str(tmp_path)))
+    if "mkfifo" in script:
+        (tmp_path / "live/refusal.json").write_text("{}")  # ends the thread
+    assert warning in lines[0] if warning else not lines

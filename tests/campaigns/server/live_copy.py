@@ -123,6 +123,7 @@ def unmount_the_disk(guest: Guest) -> None:
     """The second copier starts without the disk, so its sandbox must get a later mount."""
     guest.run(f"until umount {_MOUNT}; do sleep 0.1; done")  # an update keeps it busy
     _wait_for_message(guest, "error: .*Mount its disk")
+    _wait_for_status(guest, "NOT UPDATED.*Mount its disk")
     guest.run(f"systemctl restart {_UNIT}")
     with _require_same_copier(guest):
         _wait_for_message(guest, "error: .*Mount its disk")
@@ -139,6 +140,8 @@ def pass_a_night(guest: Guest) -> None:
     with _require_same_copier(guest):
         guest.run(*guide.find_block("Nightly backups", "systemctl start"))
         require_result(guest, "good")
+        log = guest.run("journalctl --unit cursus-backup.service")
+        assert "live copy" not in log, f"the nightly run warns of a healthy copy: {log}"
         _wait_for_updates(guest, 1)
 
 
@@ -209,6 +212,7 @@ def restore_the_copy(guest: Guest, cut: Cut) -> None:
     """The units are enabled, so a broker and the copier have started on the blank disk."""
     guest.wait_for_broker()
     _wait_for_message(guest, _REFUSAL)
+    _wait_for_status(guest, f"REFUSED, last update .*{_REFUSAL}")
     listing = guest.run(f"disk={_MOUNT}", *guide.find_block(_RESTORE, "systemctl stop"))
     (old,) = re.findall(rf"({_MOUNT}/[^/]+)/current", listing)
     blocks = (guide.find_block(_RESTORE, word) for word in ("cursus replace", "systemctl start"))
@@ -240,6 +244,7 @@ def _format_load(number: int, steps: int) -> str:
 def _begin_a_copy(guest: Guest) -> None:
     guest.run("cd deploy", f"disk={_MOUNT}", *guide.find_block(_KEEP, "systemctl enable"))
     _wait_for_message(guest, "Copied")
+    _wait_for_status(guest, "Up to date as of")
     _require_exported_time(guest)
     log = guest.run(_format_log_command())
     assert not re.search("warning|error", log), f"the copier complains: {log}"
@@ -255,6 +260,12 @@ def _format_log_command() -> str:
 def _wait_for_message(guest: Guest, pattern: str) -> None:
     command = _format_log_command()
     wait_for(lambda: re.search(pattern, guest.run("sleep 1", command)), TIMEOUT_SECONDS)
+
+
+def _wait_for_status(guest: Guest, pattern: str) -> None:
+    (command,) = guide.find_block(_KEEP, "systemctl status")
+    line = re.compile(f'Status: "{pattern}')
+    wait_for(lambda: line.search(guest.run("sleep 1", f"{command} | cat")), TIMEOUT_SECONDS)
 
 
 def _wait_for_updates(guest: Guest, count: int) -> list[float]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,7 +16,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.directory import CopyInUseError
 from cursus.backup.live.health import is_stale, read_losses, record_interval
-from cursus.backup.live.rules import RefusedError
+from cursus.backup.live.rules import DamagedMarkersError, RefusedError, format_losses
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.series.request import Request
 from cursus.backup.sources import BrokerNotReadyError
@@ -31,10 +31,16 @@ from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
 from cursus.host.systemd import send_status
 from cursus.host.threads import FileThreads
+from cursus.replay.finding_limits import format_names
 
 _PASSING: Final = (BrokerNotReadyError, CopyInUseError)
 #: After such an error, the next attempt comes after at most this many seconds.
 _RETRY_SECONDS: Final = 5
+#: An update can copy and scan much before it is refused, and would do so at each attempt. So the
+#: next one waits this many times as long as it took, up to the limit.
+_REFUSAL_PAUSE_FACTOR: Final = 10
+_MAX_REFUSAL_PAUSE_SECONDS: Final = 3600
+_MAX_COMMANDS: Final = 100
 #: A nightly run waits this long for the disk of the copy.
 HUNG_SECONDS = 60.0
 
@@ -51,6 +57,7 @@ def run_updates(
         return False
     copy = LiveCopy(log_dir, path)
     last_problem: list[str] | None = None
+    last_omissions: list[str] = []
     while True:
         began, interval, problem = time.monotonic(), every or 0, []
         now = _format_time(time.time())
@@ -64,6 +71,9 @@ def run_updates(
             is_waiting = every is not None and isinstance(error, _PASSING)
             problem = [f"waiting: {error}"] if is_waiting else list(_describe_failure(copy, error))
             interval = min(interval, _RETRY_SECONDS) if is_waiting else interval
+            if isinstance(error, RefusedError):
+                pause = _REFUSAL_PAUSE_FACTOR * (time.monotonic() - began)
+                interval = max(interval, min(pause, _MAX_REFUSAL_PAUSE_SECONDS))
         else:
             # Unlike an age, a time stays true if the command hangs.
             status = f"Up to date as of {now}"
@@ -74,13 +84,19 @@ def run_updates(
         if problem != last_problem:
             if not problem:
                 print_line(f"Copied {format_quantity(new_bytes, 'new byte')} to {copy.backup}")
-            for line in problem or _list_warnings(copy):
-                with suppress(OSError):  # the updates must go on if the terminal is gone
-                    print_message(line)
+            _print_messages(problem or _list_warnings(copy))
+        omissions = list(_describe_omissions(copy))
+        _print_messages(it for it in omissions if it not in last_omissions)
         if every is None:
             return not problem
-        last_problem = problem
+        last_problem, last_omissions = problem, omissions
         time.sleep(max(began + interval - time.monotonic(), 0))
+
+
+def _print_messages(lines: Iterable[str]) -> None:
+    for line in lines:
+        with suppress(OSError):  # the updates must go on if the terminal is gone
+            print_message(line)
 
 
 def _leave_root(log_dir: str) -> None:
@@ -99,8 +115,22 @@ def _format_failed_status(copy: LiveCopy, error: BackupError) -> str:
 
 def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
     yield f"error: the copy was not updated: {error}"
-    if isinstance(error, RefusedError):
+    if isinstance(error, DamagedMarkersError):
+        yield from _advise_on_markers(copy, error.markers)
+    elif isinstance(error, RefusedError):
         yield from _advise_on_refusal(copy.log_dir, copy.path)
+
+
+def _advise_on_markers(copy: LiveCopy, markers: Sequence[str]) -> Iterator[str]:
+    yield (
+        "The broker may not start again like this. Put back what the copy has, as root or as the "
+        "broker's account. The broker can keep running, and the updates then go on by themselves:"
+    )
+    for marker in markers[:_MAX_COMMANDS]:
+        paths = (os.path.abspath(os.path.join(it, marker)) for it in (copy.backup, copy.log_dir))
+        yield f"cp -pf {' '.join(map(quote, paths))}"
+    if markers[_MAX_COMMANDS:]:
+        yield "The next update will name the other markers."
 
 
 def _advise_on_refusal(
@@ -144,6 +174,19 @@ def _list_warnings(copy: LiveCopy) -> Iterator[str]:
     yield from (f"warning: {text}" for text in copy.attributes.warnings(path))
 
 
+def _describe_omissions(copy: LiveCopy) -> Iterator[str]:
+    if copy.strays:
+        yield (
+            "warning: the copy leaves out what belongs to no topic, and can keep the broker from "
+            f"starting again. Move it out of {copy.log_dir}: {format_names(copy.strays)}"
+        )
+    if copy.invalid_checkpoints:
+        yield (
+            "warning: the copy leaves out checkpoints that are corrupt. A broker rebuilds them, "
+            f"but check its disk: {format_names(copy.invalid_checkpoints)}"
+        )
+
+
 def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list[str]:
     """Return the warning of a nightly run about its live copy. A healthy copy, or none, has none.
 
@@ -175,7 +218,7 @@ def _describe_health(request: Request, path: Path, has_verdict: bool) -> Iterato
         yield f"{subject} is missing. Mount its disk, or remove the link if you keep no live copy"
         return
     if losses := read_losses(path):
-        yield f"{subject} refuses to follow the log directory: {_format_losses(losses)}"
+        yield f"{subject} refuses to follow the log directory: {format_losses(losses)}"
         config = request.config_file if request.has_complete_config_file() else None
         yield from _advise_on_refusal(log_dir, path, config, has_verdict=has_verdict)
     elif is_stale(path):
@@ -187,9 +230,3 @@ def _describe_health(request: Request, path: Path, has_verdict: bool) -> Iterato
             "Check that the broker and the copy's service are running. To see why an update fails, "
             f"run: cursus backup --log-dir {quote(log_dir)} --update {quote(str(path))}"
         )
-
-
-def _format_losses(losses: Mapping[str, str]) -> str:
-    first = min(losses)
-    more = f" (one of {len(losses):,} damaged paths)" if len(losses) > 1 else ""
-    return f"{first} {losses[first]}{more}"

@@ -15,10 +15,11 @@ from typing import Final
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
+from cursus.backup.live.health import REFUSAL, read_losses
 from cursus.backup.live.lock_holder import describe_lock_holder
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.spare import is_side
-from cursus.backup.live.state import read_document, write_document
+from cursus.backup.live.state import write_document
 from cursus.console.shell import quote
 from cursus.evidence.fs.directory_lock import lock_folder
 from cursus.evidence.fs.files import open_file
@@ -30,7 +31,6 @@ from cursus.host.mounts import is_mount_point
 from cursus.storage.disk.durable import Durable
 
 _NEW_LINK: Final = layout.temporary_file_name(CURRENT)
-_REFUSAL: Final = "refusal.json"
 _CHUNK_BYTES: Final = 1 << 20
 #: An update waits this long for another one, or for a reader.
 LOCK_SECONDS = 20.0
@@ -110,7 +110,7 @@ class CopyDirectory:
 
     def switch_to(self, side: Path) -> None:
         """Make a finished side the current one."""
-        for name in (_REFUSAL, _NEW_LINK):
+        for name in (REFUSAL, _NEW_LINK):
             trees.discard(self._disk, str(self.path / name))
         (self.path / _NEW_LINK).symlink_to(side.name)
         self._disk.rename(str(self.path / _NEW_LINK), str(self.path / CURRENT))
@@ -120,13 +120,12 @@ class CopyDirectory:
     @contextmanager
     def remember_losses(self) -> Iterator[Mapping[str, str]]:
         """Yield the losses that have stopped the updates, and add those of a new refusal."""
-        path = self.path / _REFUSAL
-        known = read_document(path, dict[str, str]) if path.exists() else {}
+        known = read_losses(self.path)
         try:
             yield known
         except RefusedError as error:
             if error.reasons.keys() - known.keys():
-                write_document(self._disk, path, {**error.reasons, **known})
+                write_document(self._disk, self.path / REFUSAL, {**error.reasons, **known})
             raise
 
 
@@ -137,9 +136,8 @@ def can_follow_repair(backup: str, repair: Repair) -> bool:
     """
     if (side := find_side(os.path.realpath(backup))) is None:
         return True
-    refusal = side.with_name(_REFUSAL)
     with suppress(OSError, BackupError):  # an update reports these
-        refused = read_document(refusal, dict[str, str]) if refusal.exists() else {}
+        refused = read_losses(side.parent)
         for log in repair.originals.logs:
             path, copied = log.entry.path, Path(backup, log.entry.path)
             if not copied.exists():

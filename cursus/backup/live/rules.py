@@ -5,7 +5,8 @@ journal or of snapshots, and when a topic is deleted or truncated. Anything else
 stops the updates.
 
 A file is *continued* if it still begins with all bytes of its copy. The rules are about the logs,
-the journal and the snapshot files that are not. ``startup_check`` guards the other files.
+the journal and the snapshot files that are not, and about the markers without which a broker does
+not read a log. ``startup_check`` guards the other files.
 
 Each loss is remembered by the path of its file or topic, such as ``orders/``, until an update
 succeeds. None of the broker's work excuses such a path, because retention, compaction or a new
@@ -25,7 +26,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live import removals, rewrites
 from cursus.backup.live.source import UpdateSource
-from cursus.backup.live.state import CopiedTopic, State, classify, identify, take_stamp
+from cursus.backup.live.state import CopiedFile, CopiedTopic, State, classify, identify, take_stamp
 from cursus.findings import FormatError
 from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -33,6 +34,7 @@ from cursus.layout import FileKind
 
 _CHANGED: Final = "has lost or changed bytes that the copy has"
 _GONE: Final = "is gone, but the broker has not removed it"
+_DAMAGED_MARKER: Final = "is gone or corrupt, and a broker needs this marker"
 _UNDECLARED: Final = f"is not declared, because {layout.MANIFEST} has lost the topic"
 _WENT_BACK: Final = f"has earlier settings, because {layout.MANIFEST} has gone back"
 
@@ -48,12 +50,25 @@ class RefusedError(BackupError):
         self.reasons = reasons or {}
 
 
+class DamagedMarkersError(RefusedError):
+    """The copy has these ``markers`` intact, and they still apply to the log directory."""
+
+    def __init__(self, markers: Sequence[str]) -> None:
+        super().__init__(format_losses(dict.fromkeys(markers, _DAMAGED_MARKER)))
+        self.markers = markers
+
+
 def refuse_losses(reasons: Mapping[str, str | None]) -> None:
     """Raise :class:`RefusedError` if one of these paths has a reason."""
     if found := {path: why for path, why in sorted(reasons.items()) if why}:
-        path, why = next(iter(found.items()))
-        more = f" (one of {len(found):,} damaged files)" if len(found) > 1 else ""
-        raise RefusedError(f"{path} {why}{more}", found)
+        raise RefusedError(format_losses(found), found)
+
+
+def format_losses(losses: Mapping[str, str]) -> str:
+    """Name the first of these losses, and count them."""
+    first = min(losses)
+    more = f" (one of {len(losses):,} damaged files)" if len(losses) > 1 else ""
+    return f"{first} {losses[first]}{more}"
 
 
 def require_same_store(old: State, source: UpdateSource) -> None:
@@ -233,6 +248,30 @@ class Rules:
         if not rewrites.keeps_transactions(old, new, expirations_ms, time_at_start):
             return "has lost transactions that the copy has"
         return _CHANGED if new.problem else None
+
+    # -- markers -------------------------------------------------------------------------
+
+    def check_markers(self, files: Mapping[str, CopiedFile]) -> None:
+        """Refuse if the new ``files`` lack a marker of the copy that still applies.
+
+        This is not remembered, because no record is lost.
+        """
+        changed = (
+            path
+            for path, old in self._old.files.items()
+            if path not in files or files[path].digest != old.digest
+        )
+        if markers := sorted(it for it in changed if self._is_needed_marker(it, files)):
+            raise DamagedMarkersError(markers)
+
+    def _is_needed_marker(self, path: str, files: Mapping[str, CopiedFile]) -> bool:
+        name = classify(path)
+        if name.topic not in self._continued_topics:
+            return False
+        if name.kind is FileKind.COMPACTION_MARKER:
+            log = layout.log_of_marker(path) or ""
+            return log in files and files[log].size == name.number
+        return name.kind is FileKind.LIFECYCLE_EPOCH
 
 
 def _group_logs(paths: Iterable[str]) -> dict[tuple[str, int], list[str]]:

@@ -22,13 +22,13 @@ from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.state import CopiedFile, read_document
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.files import DIRECTORY_FLAGS
-from cursus.findings import Finding, finding
+from cursus.findings import Finding
 from cursus.replay import startup
 from cursus.replay.checks.checkpoints import check_hwm
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.checks.segments import check_partition
 from cursus.replay.checks.transactions import report_scan_problem
-from cursus.replay.interfaces import SegmentRef, SegmentScan
+from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport, scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import survey
@@ -49,7 +49,6 @@ class ScannedPart(msgspec.Struct, frozen=True, array_like=True):
     first_offset: int | None = None
     last_offset: int | None = None
     record_count: int = 0
-    is_compacted: bool = False
 
 
 Scans = dict[str, ScannedPart]
@@ -94,7 +93,6 @@ class _Check:
         for partition in listing.partitions:
             if partition.is_opened_by_broker:
                 yield from partition.findings
-                yield from self._report_lost_markers(it.ref for it in partition.segments)
                 reports = [self._scan_log(it) for it in partition.segments]
                 log = check_partition(partition, reports)
                 yield from log.findings
@@ -111,20 +109,11 @@ class _Check:
         is_valid = part and part.origins == origins and part.end_position <= self._files[path].size
         return part if part and is_valid else ScannedPart(origins)
 
-    def _find_scanned_log(self, ref: SegmentRef) -> ScannedPart:
-        # A changed record stops a broker only in the internal topic, so only its checksums count.
-        return self._find_scanned_part(ref.path, *[ref.checksums_path] * ref.internal)
-
-    def _report_lost_markers(self, refs: Iterator[SegmentRef]) -> Iterator[Finding]:
-        """Without its marker, what compaction has removed from a log would count as lost."""
-        for ref in refs:
-            if self._find_scanned_log(ref).is_compacted and not ref.gaps_allowed:
-                marker = layout.compaction_marker(ref.path, ref.size)
-                yield finding("compaction_marker_invalid", marker, message="the marker is gone")
-
     def _scan_log(self, files: SegmentFiles) -> SegmentReport:
         ref = files.ref
-        part = self._find_scanned_log(ref)
+        # A changed record stops a broker only in the internal topic, so only its checksums count.
+        checksums = [ref.checksums_path] if ref.internal else []
+        part = self._find_scanned_part(ref.path, *checksums)
         known = SegmentScan(
             segment=ref,
             end="clean",
@@ -149,7 +138,6 @@ class _Check:
             first_offset=scan.first_offset,
             last_offset=scan.last_offset,
             record_count=scan.record_count,
-            is_compacted=ref.gaps_allowed,
         )
         return report
 

@@ -179,6 +179,8 @@ class _Update:
     def _check_startup(self) -> None:
         """Do step 6."""
         scans = startup_check.read_scans(self._current.parent)
+        if scans:  # otherwise, no update has checked the markers of the copy
+            self._rules.check_markers(self._files)
         if not scans or self._files != self._old.files:
             scans = startup_check.require_startable(self._side / BACKUP, self._files, scans)
         if scans != startup_check.read_scans(self._side):

@@ -122,6 +122,16 @@ def test_the_service_waits_for_the_broker_and_for_its_disk(shop):
 
 
 @pytest.mark.slow
+def test_the_service_names_a_new_stray_once(shop):
+    with running_service(shop) as wait_for_line:
+        wait_for_line("Copied")
+        shop.run("cp -a logs/orders stray; mv stray logs/orders.bak")
+        wait_for_line("Move it out of")
+        wait_for_updates(shop)
+        assert sum("orders.bak" in line for line in wait_for_line("Move it")) == 1
+
+
+@pytest.mark.slow
 def test_the_advice_of_a_refusal_repairs_a_lost_log_even_after_a_restart(shop):
     shop.stop()
     shop.run("rm logs/orders/*04.log")

@@ -42,11 +42,20 @@ def test_a_damaged_marker_stops_the_updates_until_it_is_put_back(shop, name, dam
     shop.copy.update()
     (marker,) = shop.logs.glob(f"prices/{name}")
     damage(marker)
-    shop.require_refusal(f"{NO_START}prices.*marker|{NO_START}prices/{marker.name}")
-    shop.run(f"cp -f live/current/backup/prices/{marker.name} logs/prices")
+    shop.require_refusal(f"{marker.name} is gone or corrupt")
+    shop.run(shop.run("cursus backup --log-dir logs --update live", [1]).splitlines()[-1])
+    shop.start()
     shop.send("prices", 1)
     shop.copy.update()
     assert shop.restore("prices")[-1] == shop.sent["prices"][-1]
+
+
+def test_no_copy_begins_without_a_marker_that_a_broker_needs(shop):
+    with Client(shop.broker.address) as client:
+        client.truncate_topic("prices", 1)
+    (shop.logs / "prices" / layout.LIFECYCLE_EPOCH).unlink()
+    output = shop.run("mkdir second; cursus backup --log-dir logs --update second", [1])
+    assert (NO_START in output, (shop.root / "second/current").exists()) == (True, False)
 
 
 @pytest.mark.parametrize("name", ["orders/*12.log", layout.JOURNAL])

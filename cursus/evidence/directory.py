@@ -57,6 +57,7 @@ from cursus.evidence.live_copy import name_current_backup, pin_backup
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
 from cursus.findings import Finding
+from cursus.formats.metadata.checkpoints import MAX_NUMBER_BYTES
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import (
@@ -375,6 +376,9 @@ class LogDirectory:
 
         Raises :class:`UnreadableError`.
         """
+        listed = self._listing.contents.get(path)
+        if listed is not None and len(listed) <= MAX_NUMBER_BYTES:  # or else it is only the start
+            return listed[: limit + 1]
         with self.open(path) as source:
             parts: list[bytes] = []
             position = 0

@@ -140,6 +140,92 @@ def test_the_listing_catches_up_with_a_change_after_a_topic_was_read(change, log
     assert present.items() <= listed.items()
 
 
+def test_checksum_files_are_measured_before_their_logs(logs, storage, monkeypatch):
+    """A checksum without its record would be a sign of loss."""
+    publish(storage)
+    measure, checksums = os.lseek, logs / layout.checksums_of_log(LOG)
+
+    def append_and_measure(fd, *arguments):
+        if os.path.samestat(os.fstat(fd), checksums.stat()):
+            publish(storage)
+        return measure(fd, *arguments)
+
+    def catch_up_once():
+        if next(listings) == 0:
+            Worker(storage).commit()
+            monkeypatch.setattr(os, "lseek", append_and_measure)
+
+    listings = count()
+    with (
+        during_each_listing(logs / layout.INTERNAL_TOPIC, catch_up_once),
+        LogDirectory.at(str(logs)) as evidence,
+    ):
+        listed = [evidence.get(it).size for it in (LOG, layout.checksums_of_log(LOG))]
+    assert listed == [(logs / LOG).stat().st_size, checksums.stat().st_size]
+    assert listed[0] > 6 * 5000
+
+
+def test_a_topic_that_is_created_during_the_catch_up_is_listed(logs, storage, monkeypatch):
+    update_sizes, worker, listings = listing._update_sizes, Worker(storage), count()
+
+    def create_and_update(*arguments):
+        if not (logs / "news").exists():
+            storage.create_topic("news", {"partitions": 1})
+        return update_sizes(*arguments)
+
+    monkeypatch.setattr(listing, "_update_sizes", create_and_update)
+    with (
+        during_each_listing(logs / layout.INTERNAL_TOPIC, lambda: next(listings) or worker.work()),
+        LogDirectory.at(str(logs)) as evidence,
+    ):
+        assert evidence.get(f"news/{layout.segment_log(0, 0)}")
+        assert b'"news"' in evidence.read(layout.MANIFEST, 1 << 20)
+
+
+@pytest.fixture(params=["held", "not held"])
+def descriptors(request, monkeypatch):
+    if request.param == "not held":
+        monkeypatch.setattr(listing, "_count_free_slots", lambda: 0)
+
+
+@pytest.mark.parametrize("older_records", [0, 3])
+def test_an_active_segment_that_has_lost_its_end_is_reported(
+    older_records, logs, storage, descriptors
+):
+    publish(storage)
+    older = (logs / LOG).read_bytes() if older_records else b""
+    publish(storage)
+    storage.checkpoint()
+    (logs / LOG).write_bytes(older)
+    document = verdict_document(logs)
+    (ahead,) = [it for it in document["findings"] if it["code"] == "hwm_checkpoint_ahead_of_log"]
+    assert (ahead["lost"] or {}).get("records") == 6 - older_records
+    assert document["data_may_be_missing"]
+    assert document["way_out"][0]["command"] == "systemctl stop cursus"
+
+
+@pytest.mark.parametrize("moment", ["before the checkpoint is opened", "after the listing"])
+def test_a_newer_checkpoint_is_no_loss(moment, logs, storage, descriptors, monkeypatch):
+    open_file = listing.open_preserving_atime
+
+    def append():
+        publish(storage)
+        storage.checkpoint()
+
+    def append_and_open(name, flags, directory):
+        if name.endswith(".hwm") and os.path.samestat(os.fstat(directory), (logs / "bills").stat()):
+            append()
+        return open_file(name, flags, directory)
+
+    append()
+    if moment == "after the listing":
+        after_each_listing(monkeypatch, append)
+    else:
+        monkeypatch.setattr(listing, "open_preserving_atime", append_and_open)
+    with confirm.open_and_check(str(logs)) as (_, plan):
+        assert (plan.verdict, plan.partitions["bills", 0].hwm.findings) == ("starts_clean", ())
+
+
 @pytest.mark.slow
 def test_a_conflict_that_is_another_at_each_look_is_no_loss(logs, storage, monkeypatch):
     monkeypatch.setattr(listing, "RETRY_SECONDS", -1)  # the listing never catches up

@@ -15,6 +15,9 @@ also read::
     checkpoints, indexes     before the logs of the same directory
     journal again            after every log, to check that no transaction was decided meanwhile
 
+If the limit of open files is too low, the remaining files are read later by their names. But a
+high-watermark checkpoint is then read at once, because a newer one would look like a loss.
+
 A busy broker decides several transactions during a walk through all files, so a second walk would
 fail that check too. Instead, the listing *catches up*. It takes only the sizes of the journal and
 the active segments again, which fits between two writes to the journal. It reads a topic again only
@@ -33,6 +36,7 @@ import os
 import stat
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse
 from typing import Final
@@ -48,6 +52,7 @@ from cursus.evidence.fs.files import (
     status_of,
 )
 from cursus.findings import Finding, finding
+from cursus.formats.metadata.checkpoints import MAX_NUMBER_BYTES
 from cursus.layout import FileKind, ParsedName
 from cursus.replay.interfaces import Entry
 from cursus.system import raise_descriptor_limit
@@ -74,7 +79,8 @@ class Listing:
 
     ``children`` contains the entries of each directory that could be listed. ``outdated`` has the
     names in the log directory at or below which something has changed during the walk. If it is
-    empty, all entries show the directory at the same moment.
+    empty, all entries show the directory at the same moment. ``contents`` has the bytes of the
+    high-watermark checkpoints that could not be held.
     """
 
     entries: dict[str, Entry] = field(default_factory=dict)
@@ -82,6 +88,7 @@ class Listing:
     findings: list[Finding] = field(default_factory=list)
     held_fds: dict[str, int] = field(default_factory=dict)
     outdated: set[str] = field(default_factory=set)
+    contents: dict[str, bytes] = field(default_factory=dict)
 
     def add(self, other: Listing) -> None:
         """Add the results of a subdirectory."""
@@ -89,6 +96,7 @@ class Listing:
         self.children.update(other.children)
         self.findings += other.findings
         self.held_fds.update(other.held_fds)
+        self.contents.update(other.contents)
         self.outdated |= other.outdated
 
     def remove_outdated(self) -> int:
@@ -101,6 +109,7 @@ class Listing:
         self.entries = {path: it for path, it in self.entries.items() if is_current(path)}
         self.children = {path: it for path, it in self.children.items() if is_current(path)}
         self.findings = [it for it in self.findings if is_current(it.path)]
+        self.contents = {path: it for path, it in self.contents.items() if is_current(path)}
         released = list(filterfalse(is_current, self.held_fds))
         for path in released:
             os.close(self.held_fds.pop(path))
@@ -161,6 +170,7 @@ class _Walk:
     """
 
     def __init__(self, hold: bool) -> None:
+        self._may_change = hold
         self.free_slots = _count_free_slots() if hold else 0
         self.top: tuple[str, ...] = ()
 
@@ -237,8 +247,7 @@ class _Walk:
             entry = _stat_entry(fd, prefix + name, (*parts, name), listing)
             if entry is not None:
                 entries.append(entry)
-        # Only held files are frozen by the walk, so only then does the order matter.
-        if self.free_slots:
+        if self._may_change:
             entries.sort(key=_reading_order)
         children = listing.children[path] = []
         for entry in entries:
@@ -252,9 +261,12 @@ class _Walk:
                 else:
                     text = f"directory at depth {MAX_DEPTH}; not examined further"
                     listing.findings.append(finding("unknown_file", entry.path, message=text))
-            elif self.free_slots and entry.type == "file":
+            elif self._may_change and entry.type == "file":
                 try:
-                    entry = self._hold_open(fd, entry, prefix, listing)
+                    if self.free_slots:
+                        entry = self._hold_open(fd, entry, prefix, listing)
+                    if entry.path not in listing.held_fds:
+                        entry = _take_without_holding(fd, entry, prefix, listing)
                 except FileNotFoundError:
                     continue  # removed after it was listed; the next listing will show this
             listing.entries[entry.path] = entry
@@ -278,6 +290,21 @@ class _Walk:
         self.free_slots -= 1
         listing.held_fds[entry.path] = fd
         return _make_entry(entry.path, entry, status)
+
+
+def _take_without_holding(directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
+    """Read a high watermark, or measure a log, at its turn in the order. Return its entry."""
+    name = entry.path.removeprefix(prefix)
+    if entry.kind is FileKind.SEGMENT_LOG and (status := _stat_again(directory, entry, name)):
+        return _make_entry(entry.path, entry, status)
+    if entry.kind is FileKind.HWM:
+        with suppress(OSError):  # the error is reported when the file is read
+            fd = open_preserving_atime(name, FILE_FLAGS, directory)
+            try:
+                listing.contents[entry.path] = os.pread(fd, MAX_NUMBER_BYTES + 1, 0)
+            finally:
+                os.close(fd)
+    return entry
 
 
 def _stat_entry(

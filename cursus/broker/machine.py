@@ -8,6 +8,7 @@ simulated machine with files in memory, and run the same startup code.
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -15,16 +16,25 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Final
 
+from cursus.console.display import safe_text
 from cursus.evidence.directory import LogDirectory
+from cursus.evidence.live_copy import UpdateRunningError, guard_change
 from cursus.formats import timestamps
 from cursus.formats.timestamps import MonotonicClock, UnixClock
 from cursus.replay.interfaces import Evidence
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.disk.durable import FileSystem, real_file_system
-from cursus.storage.disk.locks import HeldLock, TakeLock, lock_log_directory, lock_partition
+from cursus.storage.disk.locks import (
+    HeldLock,
+    StorageLockedError,
+    TakeLock,
+    lock_log_directory,
+    lock_partition,
+)
 from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log.partition_log import Compactor
 
+_logger = logging.getLogger("cursus.broker.startup")
 _FILES: Final = real_file_system()
 
 
@@ -61,7 +71,7 @@ def this_machine(files: FileSystem | None = None) -> Machine:
     return Machine(
         files=real_file_system() if files is None else files,
         make_log_dir=_make_log_dir,
-        lock_log_dir=lock_log_directory,
+        lock_log_dir=_lock_log_dir,
         lock_partition=lock_partition,
         # A broker accepts a symbolic link as its directory (docs/spec/manifest.md, section 3.2),
         # but ``LogDirectory`` does not.
@@ -69,6 +79,16 @@ def this_machine(files: FileSystem | None = None) -> Machine:
         now_ns=time.time_ns,
         compact=compact_in_a_child if files is None else compact_copies,
     )
+
+
+def _lock_log_dir(log_dir: str) -> HeldLock:
+    """Take the broker's lock. In a live copy, its file also stops all later updates."""
+    effect = "A broker ends its updates for good, and retention can delete its records."
+    try:
+        with guard_change(log_dir, effect, lambda text: _logger.warning("%s", safe_text(text))):
+            return lock_log_directory(log_dir)
+    except UpdateRunningError as error:
+        raise StorageLockedError(log_dir, safe_text(str(error))) from None
 
 
 def _make_log_dir(log_dir: str) -> None:

@@ -11,19 +11,24 @@ The backup is one level below the link, because no command takes a link for a lo
 
 A reader *pins* a side with a shared lock on its directory, and reads it by its real path. An update
 waits until it can lock the spare side exclusively.
+
+An update also locks the directory of the whole copy. A broker, or a command that changes a backup
+in place, takes that lock too (:func:`guard_change`).
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Final
 
 from cursus import layout
+from cursus.console.shell import quote
 from cursus.evidence.fs.directory_lock import lock_folder
 
 SIDES: Final = ("a", "b")
@@ -38,16 +43,26 @@ NEW_COPY_ADVICE: Final = (
 )
 #: An attempt fails only if an update takes the side just after the link has led to it.
 _PIN_ATTEMPTS: Final = 5
+#: While its broker is down, a copier takes its lock for a moment at each attempt. That must not
+#: fail a start, so a change waits this long for the lock.
+UPDATE_WAIT_SECONDS = 2.0
 _frozen: Final[ContextVar[dict[str, str]]] = ContextVar("frozen_backups")
+
+
+class UpdateRunningError(RuntimeError):
+    """A live copy cannot be changed now. The message is for the user."""
 
 
 def find_side(path: str) -> Path | None:
     """Return the side whose backup has this real path, or contains it as a topic's directory."""
     for backup in (Path(path), Path(path).parent):
-        side = backup.parent
-        if backup.name == BACKUP and side.name in SIDES and os.path.islink(side.with_name(CURRENT)):
+        if (side := _find_side_by_name(backup)) and os.path.islink(side.with_name(CURRENT)):
             return side
     return None
+
+
+def _find_side_by_name(backup: Path) -> Path | None:
+    return backup.parent if backup.name == BACKUP and backup.parent.name in SIDES else None
 
 
 def name_current_backup(path: str) -> str:
@@ -82,8 +97,7 @@ def pin_backup(path: str) -> Iterator[str]:
                 stack.enter_context(lock_folder(side, shared=True))
             except BlockingIOError:
                 continue
-            # The current side is finished, even if somebody has deleted its state.
-            if (side / STATE).exists() or side.with_name(CURRENT).resolve() == side:
+            if _is_finished(side):
                 yield real_path
                 return
     raise OSError(
@@ -107,6 +121,71 @@ def freeze_backups(paths: Iterable[str]) -> Iterator[None]:
                     pinned[path] = real_path
         stack.callback(_frozen.reset, _frozen.set(pinned))
         yield
+
+
+@contextmanager
+def guard_change(path: str, effect: str, warn: Callable[[str], None]) -> Iterator[None]:
+    """If the log directory ``path`` is a live copy, warn, and keep updates out of the block.
+
+    ``effect`` is a sentence that says what the caller does to it. Once the block has created the
+    lock file of a broker, updates refuse by themselves. Raises :class:`UpdateRunningError`.
+    """
+    real_path = os.path.realpath(path)
+    # During its first update, a copy has no link yet.
+    side = find_side(real_path) or _find_side_by_name(Path(real_path))
+    with ExitStack() as stack:
+        if side is not None and not _lock_out_updates(side.parent, stack):
+            raise UpdateRunningError(
+                f"{path} is a live copy, and an update is running. To restore the copy to another "
+                f"directory instead, begin with: `{_format_restore(side.with_name(CURRENT))}`"
+            )
+        # The link may have been switched until now, so the path is resolved again.
+        if warning := describe_change(path, effect):
+            warn(warning)
+        yield
+
+
+def _lock_out_updates(copy: Path, stack: ExitStack) -> bool:
+    """Add the lock of a copy to ``stack``. Return False if an update keeps it."""
+    deadline = time.monotonic() + UPDATE_WAIT_SECONDS
+    while True:
+        try:
+            stack.enter_context(lock_folder(copy, shared=True))
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.05)
+            continue
+        except OSError:
+            pass  # a file system without locks permits no update, and must not prevent a failover
+        return True
+
+
+def describe_change(path: str, effect: str) -> str:
+    """Return the warning of :func:`guard_change`, or ``""`` outside a live copy."""
+    if (side := find_side(os.path.realpath(path))) is None:
+        return ""
+    text = f"{path} is a live copy. {effect}"
+    other = next(side.with_name(name) for name in SIDES if name != side.name)
+    if _is_finished(other) and not os.path.lexists(other / BACKUP / layout.LOG_DIR_LOCK):
+        return (
+            f"{text} The copy's other side is unchanged, and differs from this one by one "
+            "update. To restore that side to another directory, begin with: "
+            f"`{_format_restore(other)}`"
+        )
+    return (
+        f"{text} The copy has no other side to fall back on. To keep a copy unchanged, restore it "
+        "to another directory with `cursus replace` instead."
+    )
+
+
+def _format_restore(side: Path) -> str:
+    return f"cursus replace --log-dir LOG_DIR --with {quote(str(side / BACKUP))} --archive ARCHIVE"
+
+
+def _is_finished(side: Path) -> bool:
+    # The current side is finished, even if somebody has deleted its state.
+    return os.path.exists(side / STATE) or side.with_name(CURRENT).resolve() == side
 
 
 def read_update_time(copy: Path) -> float:

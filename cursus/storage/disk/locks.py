@@ -37,8 +37,9 @@ class StorageLockedError(RuntimeError):
 
     code: Final = "storage_locked"
 
-    def __init__(self, path: str) -> None:
-        super().__init__(f"{path} is held by another process: stop it, or use another directory")
+    def __init__(self, path: str, message: str = "") -> None:
+        usual = f"{path} is held by another process: stop it, or use another directory"
+        super().__init__(message or usual)
         self.path = path
 
 

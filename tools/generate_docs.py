@@ -222,7 +222,8 @@ def commands_page() -> str:
         "## `cursus-storage`\n",
         f"```text\n{USAGE.rstrip()}\n```\n",
         "These commands have the options, exit codes and output of upstream's tool, and print\n"
-        "one JSON document. There are also `cursus-storage backup validate --log-dir DIR` and\n"
+        "one JSON document. There are also `cursus-storage backup validate --log-dir DIR`,\n"
+        "[`links separate --log-dir DIR`](rare-repairs.md#separate-hard-links) and\n"
         "`orphan archive --copy`. The usage text omits them, so that it matches upstream.\n",
         *command_lines,
     ]

@@ -9,6 +9,7 @@ Start with ``replace`` for ``cursus replace``. It saves the old files with ``arc
 brokers from starting meanwhile with ``guard``. ``replace_plan`` formats what the command prints.
 
 The package ``repair`` and ``keep_records`` replace single files instead, with ``editing``.
+``separate_links`` replaces the files that have hard links with copies.
 """
 
 from cursus.system import require_unix

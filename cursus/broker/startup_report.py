@@ -33,6 +33,7 @@ from cursus.replay.verdict_text import (
     format_location,
     headline,
 )
+from cursus.replay.written_files import describe_links, format_separate_command
 
 _logger = logging.getLogger("cursus.broker.startup")
 
@@ -136,6 +137,16 @@ def report_check(plan: Plan, seconds: float) -> None:
         seconds,
         headline(verdict, losses)[0].lower(),
     )
+
+
+def report_links(plan: Plan, paths: Sequence[str]) -> None:
+    """Log one warning for the files with hard links that the broker is about to change."""
+    if paths:
+        _logger.warning(
+            "%s Check your backups. Then stop the broker, and separate the files: %s",
+            describe_links(paths),
+            format_separate_command(plan.log_dir),
+        )
 
 
 def report_startup(plan: Plan) -> None:

@@ -19,7 +19,7 @@ _COMMANDS_BY_PROGRAM: Final = {
     "replace restore topic txn",
     "inspect-db": "bootstrap-check bootstrap-plan build diff digest dump export findings fixture "
     "fleet inventory metadata queries query recover salvage shell verdict watch",
-    "cursus-storage": "consumer-metadata manifest orphan",
+    "cursus-storage": "consumer-metadata links manifest orphan",
 }
 _SEE_LAG: Final = "To see the lag of all groups of a running broker, run `cursus offset get`."
 _MOVE_GROUP: Final = "To move a group forward, run `cursus offset reset GROUP --to latest`."

@@ -6,6 +6,7 @@ problems), 1 failed, 2 usage, 130 interrupted.
 
 The ``inspect`` commands list all topics and segments (the inventory), and print a part of the list.
 ``orphan archive`` moves away an orphan: a topic directory that the topic manifest does not declare.
+``links separate`` copies the files with hard links that a broker would change in place.
 
 This program replaces the tool of upstream Cursus, the original broker. So it has that tool's flag
 syntax: one dash or two, ``--name value`` or ``--name=value``. The flags end at the first word that
@@ -66,6 +67,7 @@ DONE, FAILED, WRONG_USAGE, INTERRUPTED = 0, 1, 2, 130
 
 #: The help text of each flag, by name.
 _LOG_DIR: Final = {"log-dir": "the log directory to examine"}
+_STOPPED_LOG_DIR: Final = {"log-dir": "the log directory of a stopped broker"}
 _ARCHIVE: Final = {
     **_LOG_DIR,
     "archive-dir": "where to move it; must not lie in the log directory",
@@ -338,6 +340,30 @@ def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
     ]
 
 
+def _links_separate(arguments: Arguments) -> int:
+    """Separate hard links. Always prints the files that were separated, also after an error."""
+    from cursus.backup.editing import EditError
+    from cursus.backup.separate_links import separate_links
+    from cursus.backup.trees import ReplaceError
+    from cursus.storage.disk.durable import Durable
+
+    log_dir = arguments.values["log-dir"]
+    require_log_directory(log_dir)
+    separated: list[Writable] = []
+    try:
+        for path in separate_links(Durable(), log_dir):
+            separated.append(path)
+    except (EditError, ReplaceError) as error:
+        return _fail(str(error))
+    except OSError as error:
+        reason = f"{error.filename or log_dir}: {error.strerror or error}"
+        return _fail(f"{reason}. Solve that, and repeat the command")
+    finally:
+        _print_json({"separated": separated})
+    _tell_terminal("No file that a broker changes in place has a hard link now.")
+    return DONE
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
     """A command's function, and the help texts of its flags and boolean switches by name."""
@@ -352,9 +378,10 @@ COMMANDS: Final[Mapping[tuple[str, str], Command]] = {
     ("consumer-metadata", "inspect"): Command(_consumer_inspect, _LOG_DIR, {}),
     ("orphan", "inspect"): Command(_orphan_inspect, _LOG_DIR, {}),
     ("orphan", "archive"): Command(_orphan_archive, _ARCHIVE, _SWITCHES),
-    # The usage text does not contain this command, because that text must not change
+    # The usage text does not contain these commands, because that text must not change
     # (docs/spec/README.md, decision 18).
     ("backup", "validate"): Command(_backup_validate, _LOG_DIR, {}),
+    ("links", "separate"): Command(_links_separate, _STOPPED_LOG_DIR, {}),
 }
 
 

@@ -2,7 +2,8 @@
 
 The command ``inspect-db verdict`` calls :func:`check_host`. It checks permissions and free space,
 and looks for an interrupted ``cursus replace``, the command that swaps a recovered directory into
-place. Each result is an optional step, with a text and a shell command.
+place. :func:`warn_of_links` looks for hard links. Each result is an optional step, with a text and
+a shell command.
 
 The steps are optional because they depend on this account and this machine: an investigator's
 read-only copy is normal. For the same reason, they are never stored. The checks write nothing.
@@ -31,23 +32,17 @@ from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
+from cursus.replay.written_files import (
+    describe_links,
+    find_linked_files,
+    format_separate_command,
+    list_written_files,
+)
 from inspect_db.check.assessment import Assessment, Incident, Offer
 from inspect_db.check.steps import PlannedStep, to_rows
 
 #: The kinds of the optional steps that this module creates.
-KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
-#: A broker opens these files for writing. It replaces its other files, or only reads them.
-_OPENED_FOR_WRITING: Final = frozenset(
-    {
-        FileKind.LOG_DIR_LOCK,
-        FileKind.PARTITION_LOCK,
-        FileKind.JOURNAL,
-        FileKind.AGGREGATE_INDEX,
-        FileKind.AGGREGATE_KEYS,
-        FileKind.AGGREGATE_SNAPSHOTS,
-    }
-)
-_SEGMENTS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX})
+KINDS: Final = frozenset({"permissions", "space", "unfinished_replace", "hard_links"})
 #: A broker needs this much to write its checkpoints at startup, even if it is set to keep no
 #: reserve.
 _LEAST_BYTES: Final = 1 << 16
@@ -95,6 +90,17 @@ def check_host(
         yield _offer_free_space(root, shortage, space, evidence, plan, settings)
     yield from _offer_permissions(root, access.guess_broker_account(root), evidence, plan)
     yield from _offer_unfinished_replace(evidence, plan, config)
+
+
+def warn_of_links(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
+    """Yield one warning for all files through which a broker would write to another place."""
+    if paths := find_linked_files(evidence, plan):
+        if plan.in_use:
+            advice = "Check your backups. Then stop the broker, and separate the files:"
+        else:
+            advice = "Separate the files, as their owner or as root:"
+        command = format_separate_command(evidence.log_dir)
+        yield Offer("hard_links", f"{describe_links(paths)} {advice}", command)
 
 
 def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
@@ -307,23 +313,14 @@ def _offer_permissions(
 
 def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
     """Yield the files and directories of a broker, each with the access that it needs."""
-    logs = (item.log for item in plan.partitions.values())
-    active_segments = {
-        (log.topic, log.partition, log.active.segment.base) for log in logs if log.active
-    }
+    written = {it.path for it in list_written_files(evidence, plan)}
     topics = {topic for topic, _ in plan.partitions}
     for entry in evidence.entries:
         if entry.type == "directory" and entry.topic in topics and _belongs_to_broker(entry):
             yield entry.path, WRITE_IN_DIRECTORY
         elif entry.type == "file" and _belongs_to_broker(entry):
-            is_active_segment = (
-                entry.kind in _SEGMENTS
-                and (entry.topic, entry.partition, entry.base) in active_segments
-            )
-            yield (
-                entry.path,
-                WRITE if is_active_segment or entry.kind in _OPENED_FOR_WRITING else os.R_OK,
-            )
+            is_lock = layout.file_class(entry.kind) is FileClass.LOCK
+            yield entry.path, WRITE if is_lock or entry.path in written else os.R_OK
 
 
 def _belongs_to_broker(entry: Entry) -> bool:

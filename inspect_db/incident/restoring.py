@@ -49,7 +49,7 @@ def add_notice(
 ) -> Judgement:
     """Return the verdict with the notice that applies, if any."""
     assessment, notice = judgement.assessment or Assessment(), None
-    if _is_backup(location, settings):
+    if is_backup(location, settings):
         notice = _describe_backup(location, _is_healthy(plan, assessment), settings, config)
         assessment = drop_start_of_backup(assessment, location, plan, settings)
     elif plan.holds_nothing and not (fill_from or location.is_copy):
@@ -77,15 +77,18 @@ def drop_start_of_backup(
 ) -> Assessment:
     """Remove the step that starts a broker on a healthy backup, and a crash that never was."""
     if not (
-        assessment.incidents and _is_backup(location, settings) and _is_healthy(plan, assessment)
+        assessment.incidents and is_backup(location, settings) and _is_healthy(plan, assessment)
     ):
         return assessment
     # A running broker's checkpoints lag in its backup. But only a crash leaves something to repair.
     return Assessment(() if plan.verdict == "starts_clean" else assessment.incidents)
 
 
-def _is_backup(location: Location, settings: Mapping[str, Any]) -> bool:
-    """A recovered directory has a checksum list too, and so has a backup that ``cp`` restored."""
+def is_backup(location: Location, settings: Mapping[str, Any]) -> bool:
+    """Is this a backup, on which no broker is meant to start?
+
+    A recovered directory has a checksum list too, and so has a backup that ``cp`` restored.
+    """
     if not is_unused_backup(location.path) or os.path.lexists(report_path(location.path)):
         return False
     return _is_live_copy(location) or not _is_configured(location, settings)

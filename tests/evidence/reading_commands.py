@@ -40,6 +40,7 @@ NOT_RUN = {
     "fleet query": "reads exports, and no directory",
     "fleet verdict": "runs verdict in a child process for each source",
     "orphan archive": "moves a directory",
+    "links separate": "replaces the files that have hard links",
     "recover": "starts a broker; test_untouched.py runs it once by itself",
     "serve": "reads evidence when a page asks for it, by the functions of query",
 }

@@ -218,6 +218,7 @@ REPLAY_ORDER = (
         "record_counts",
         "unmatched_segments",
         "unsynced_tail",
+        "written_files",
     },
 )
 

@@ -159,6 +159,7 @@ def _make_entry(path: str, name: ParsedName | Entry, status: os.stat_result) -> 
         partition=name.partition,
         base=name.base,
         number=name.number,
+        links=status.st_nlink,
     )
 
 

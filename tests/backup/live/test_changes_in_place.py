@@ -1,6 +1,7 @@
 """A broker or a command that changes a live copy warns first, and never runs beside an update."""
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -119,3 +120,14 @@ def test_keep_record_warns_on_a_copy_that_it_does_not_refuse(shop):
     assert "warning" not in shop.run(command, allowed=[1])
     (shop.backup / layout.LOG_DIR_LOCK).touch()
     assert "warning: live/current/backup is a live copy" in shop.run(command)
+
+
+@pytest.mark.xfail(strict=True, reason="an update refuses a copied empty log of the offsets")
+def test_the_updates_go_on_after_hard_links_were_separated(shop):
+    shop.stop()
+    shop.run("cp -al logs linked; cursus-storage links separate --log-dir logs")
+    assert not os.path.samefile(shop.logs / layout.JOURNAL, shop.root / "linked" / layout.JOURNAL)
+    shop.start()
+    shop.send("orders", 2)
+    shop.copy.update()
+    assert shop.restore() == shop.sent["orders"]

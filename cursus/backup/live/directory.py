@@ -63,10 +63,10 @@ class CopyDirectory:
 
     def _check(self) -> Path | None:
         path, link = self.path, self.path / CURRENT
-        if not link.is_symlink():
+        name = os.readlink(link) if link.is_symlink() else None
+        if name is None:
             self._check_new()
-            return None
-        if (name := os.readlink(link)) not in SIDES:
+        elif name not in SIDES:
             raise BackupError(f"{path} is neither empty nor a live copy")
         for backup in (path / side / BACKUP for side in SIDES):
             if os.path.lexists(backup / layout.LOG_DIR_LOCK):
@@ -74,6 +74,8 @@ class CopyDirectory:
                     f"a broker or a repair has used {backup}, and an update would delete what it "
                     "has written. Begin a new copy in an empty directory"
                 )
+        if name is None:
+            return None
         self._has_had_copy = True
         return path / name
 

@@ -55,17 +55,11 @@ from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.room import DISK_FULL_ERRNOS
 from cursus.layout import FileKind
+from cursus.replay.written_files import WRITTEN_KINDS
 from cursus.storage.disk.durable import DIRECTORY_MODE, Durable
 
 #: A file has only grown if it is the same file, and still has this many last bytes of its copy.
 _OVERLAP_BYTES: Final = 4096
-#: The broker replaces all other files as a whole.
-_GROWING_KINDS: Final = layout.APPENDED_KINDS | {
-    FileKind.SEGMENT_INDEX,
-    FileKind.SEGMENT_CHECKSUMS,
-    FileKind.AGGREGATE_INDEX,
-    FileKind.AGGREGATE_KEYS,
-}
 
 
 class LiveCopy:
@@ -258,7 +252,7 @@ class _Update:
         size = _measure_index(entry) if kind is FileKind.SEGMENT_INDEX else stamp.size
         mode = restrict_mode(stamp.mode, entry.file.descriptor, self._spare.group)
         file, old = _ChangedFile(entry, kind, stamp, size, mode), self._old.files.get(entry.path)
-        if old and kind in _GROWING_KINDS and self._has_grown(entry, old):
+        if old and kind in WRITTEN_KINDS and self._has_grown(entry, old):
             if size == old.size:
                 return self._keep_old_bytes(file, old)
             if size > old.size and (digest := self._resume_hash(entry.path, old)):
@@ -288,7 +282,7 @@ class _Update:
         self._spare.stage(path, content, file.mode, file.stamp.mtime_ns)
         if is_replaced:
             self._replaced[path] = self._spare.staged[path]
-        if file.kind in _GROWING_KINDS:
+        if file.kind in WRITTEN_KINDS:
             self._copy.hashes[path] = digest
         return CopiedFile(file.stamp, file.size, file.mode, digest.hexdigest(), self._origin)
 
@@ -308,8 +302,17 @@ class _Update:
         The empty logs of the internal topic prove nothing, because an emptied directory has them.
         """
         if not old.size and classify(entry.path).topic == layout.INTERNAL_TOPIC:
-            return identify(entry.status) == old.stamp.identity
+            return self._has_kept_files()
         return entry.status.size >= old.size and self._verify_start(entry, old) is not None
+
+    def _has_kept_files(self) -> bool:
+        """Is the manifest or any log still the file that was copied? Then nobody has emptied it."""
+        return any(
+            identify(status) == old.stamp.identity
+            for path, status in self._source.files.items()
+            if (path == layout.MANIFEST or layout.is_log_name(path))
+            and (old := self._old.files.get(path))
+        )
 
     def _resume_hash(self, path: str, old: CopiedFile) -> hashlib._Hash | None:
         """Return the hash of the current copy, or ``None`` if that is damaged.

@@ -122,7 +122,6 @@ def test_keep_record_warns_on_a_copy_that_it_does_not_refuse(shop):
     assert "warning: live/current/backup is a live copy" in shop.run(command)
 
 
-@pytest.mark.xfail(strict=True, reason="an update refuses a copied empty log of the offsets")
 def test_the_updates_go_on_after_hard_links_were_separated(shop):
     shop.stop()
     shop.run("cp -al logs linked; cursus-storage links separate --log-dir logs")
@@ -131,3 +130,10 @@ def test_the_updates_go_on_after_hard_links_were_separated(shop):
     shop.send("orders", 2)
     shop.copy.update()
     assert shop.restore() == shop.sent["orders"]
+
+
+def test_no_update_overwrites_the_side_of_a_first_update_that_a_broker_has_used(shop):
+    shop.run(f"rm -rf live/current live/b; touch live/a/backup/{layout.LOG_DIR_LOCK}")
+    assert "a broker or a repair has used" in shop.run(
+        "cursus backup --log-dir logs --update live", [1]
+    )

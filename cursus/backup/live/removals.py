@@ -16,7 +16,7 @@ from cursus import layout
 from cursus.backup.channel import BrokerFacts, Limits
 from cursus.backup.live.state import CopiedFile, State
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.replay.retention_rules import Segment, count_expired, has_retention
+from cursus.replay.retention_rules import Segment, count_expired
 from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 from cursus.storage.disk.durable import FileStatus
 
@@ -77,23 +77,27 @@ class PartitionHistory:
 
     def _count_expired(self, settings: LogSettings, oldest: Sequence[str]) -> int:
         """Count those of the ``oldest`` logs that can be gone after retention by now."""
-        # The copy's active segment can have grown beyond any limit.
-        growth = {self.copied[-1]: max(settings.log_retention_bytes, 0) + 1}
-        stamps = {path: self.old_files[path].stamp for path in oldest}
-        segments = [
-            Segment(it.size + growth.get(path, 0), it.mtime_ns) for path, it in stamps.items()
-        ]
-        segments += (Segment(self.files[it].size, self.files[it].mtime_ns) for it in self.left)
-        count = min(count_expired(settings, self.topic, segments, time.time_ns()), len(oldest))
-        if not self._is_compacted or not has_retention(settings, self.topic):
-            return count
-        # Compaction can have emptied the logs after an expired one, and can have shrunk the
-        # partition since it exceeded its limit.
-        return len(oldest) if count or settings.log_retention_bytes > 0 else 0
+        sizes = {path: self.old_files[path].stamp.size for path in self.copied}
+        # Retention has seen the logs before compaction made them smaller.
+        sizes |= {path: max(self.files[path].size, sizes.get(path, 0)) for path in self.left}
+        segments = [Segment(sizes.pop(it), self.old_files[it].stamp.mtime_ns) for it in oldest]
+        # What was written and removed again since the last update can have exceeded any limit.
+        unseen = settings.log_retention_bytes + 1 if self._may_have_unseen_bytes() else 0
+        segments.append(Segment(sum(sizes.values()) + max(unseen, 0), time.time_ns()))
+        count = count_expired(settings, self.topic, segments, time.time_ns())
+        # Compaction can have emptied the logs after an expired one.
+        return len(oldest) if count and self._is_compacted else count
+
+    def _may_have_unseen_bytes(self) -> bool:
+        """Is the copy's active log gone, or has compaction rewritten it or a later one?"""
+        active = self.copied[-1]
+        return active not in self.files or any(
+            self._has_marker(it) for it in self.left if it >= active
+        )
 
     def _may_be_emptied(self, path: str) -> bool:
         """Compaction removes an emptied segment, but only behind a compacted one."""
-        return self._is_compacted and any(
-            it < path and layout.compaction_marker(it, self.files[it].size) in self.files
-            for it in self.left
-        )
+        return self._is_compacted and any(self._has_marker(it) for it in self.left if it < path)
+
+    def _has_marker(self, log: str) -> bool:
+        return layout.compaction_marker(log, self.files[log].size) in self.files

@@ -293,7 +293,7 @@ class Seed:
             self.accidents[0].undo()
             self.go_on("removal of a stray")
         elif is_single and not self.has_worked and self.rng.random() < 0.6 and self.put_back():
-            self.go_on("files put back")
+            self.go_on("files put back", put_back=self.accidents[0])
         elif is_single and self.repair_from_copy():
             self.go_on("cursus repair")
         else:
@@ -320,7 +320,7 @@ class Seed:
         # Without an archive, it has found nothing to repair.
         return status == 0 and self.archive.exists() and "Begin a new" not in text
 
-    def go_on(self, how):
+    def go_on(self, how, put_back=None):
         self.counts[f"repairs: {how}"] += 1
         self.note(f"REPAIRED by {how}")
         if self.is_damaged:  # what was lost before it was copied stays lost
@@ -330,6 +330,13 @@ class Seed:
         self.accidents, self.guarded = [], set()
         if not self.broker.storage:
             self.do("start")
+        if put_back:
+            error = self.attempt_update(self.copy)
+            if limits.excuses_lasting_refusal(put_back, error):
+                raise ExcusedError
+            # A start on the damage has deleted them. The command prints these steps.
+            for marker in getattr(error, "markers", ()):
+                shutil.copy2(self.backup / marker, self.logs / marker)
         self.update("stuck")
 
     def restore(self):

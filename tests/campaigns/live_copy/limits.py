@@ -4,6 +4,8 @@ A row applies only after an invariant has failed, and only if the seed has done 
 The other rows cost no record and no restore in this campaign, so they need no exception.
 """
 
+from math import inf
+
 from campaigns.incidents import traces
 from campaigns.incidents.exemptions import Exemption
 from campaigns.incidents.scenarios import MANIFEST
@@ -15,6 +17,7 @@ class Limit(Exemption):
     CHANGED_BEFORE_COPY = "no restore, because a record has changed before it was copied"
     VANISHED_SEGMENTS = "records are lost, in closed segments that the broker could have removed"
     CUT_BEFORE_COMPACTION = "records are lost, at the end of a segment that was then compacted"
+    REWRITTEN_BEFORE_LOSS = "a file is put back in vain, because the copy had an earlier form of it"
     OLDER_TOPIC = "records are lost, by an older topic directory beside a changed manifest"
 
 
@@ -22,6 +25,14 @@ def excuses_failed_restore(seed, problem: str) -> bool:
     """The ``problem`` must name the log with the changed record."""
     blamed = ((it, log) for it in seed.accidents for log in _list_logs(it) if log in problem)
     return Limit.CHANGED_BEFORE_COPY.applies(any(_changes_uncopied_record(*it) for it in blamed))
+
+
+def excuses_lasting_refusal(accident, error) -> bool:
+    """Had the broker rewritten a refused file since the last update, before the ``accident``?"""
+    paths = getattr(error, "reasons", {}).keys() & accident.before.keys() & accident.copied.keys()
+    return Limit.REWRITTEN_BEFORE_LOSS.applies(
+        any(not accident.before[it][0].startswith(accident.copied[it][0]) for it in paths)
+    )
 
 
 def subtract_excused(seed, lost: set[bytes]) -> set[bytes]:
@@ -64,6 +75,8 @@ def _has_vanished(seed, accident, log) -> bool:
     for path in seed.logs.glob(f"{log.partition('segment_')[0]}segment_*.log"):
         later[f"{path.parent.name}/{path.name}"] = path.stat().st_size
     age, size = seed.clock.now - accident.ages[log], sum(later.values())
+    if log >= max(accident.copied.keys() & logs, default=""):
+        size = inf  # the copy cannot know how far its active segment has grown
     limits = seed.work.limits[LOG.match(log)["topic"]]
     return any(0 < hours * HOUR < age or 0 < max_bytes < size for hours, max_bytes in limits)
 

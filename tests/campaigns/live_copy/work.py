@@ -70,6 +70,8 @@ class Work:
         #: The limits (hours, bytes) that each topic has had, and the topics that were compacted.
         #: The campaign clears both.
         self.limits, self.compacted = defaultdict(set), set()
+        #: The arguments of ``_acknowledge`` for a send that has not returned.
+        self._in_flight = None
 
     @property
     def storage(self):
@@ -122,7 +124,9 @@ class Work:
         where = self._choose_partition(topic)
         for _ in range(self.rng.randint(1, 4)):
             records = [self._make_record() for _ in range(self.rng.randint(1, 3))]
+            self._in_flight = where, self.storage.partition(*where).hwm, records
             offsets = self.storage.publish(*where, records)
+            self._in_flight = None
             self._acknowledge(where, offsets.start, records)
         return f"send to {where} up to offset {offsets[-1]}"
 
@@ -293,11 +297,16 @@ class Work:
 
     def kill_in_request(self):
         name, changes = self.draw(REQUESTS), self.rng.randrange(8)
-        self.broker.fuse.left = changes
+        self.broker.fuse.left, self._in_flight = changes, None
         with suppress(*FAILURES):
             getattr(self, name)()
         self.broker.stop(kill=True)
         self._start_after_kill()
+        if self._in_flight:  # its records that have survived count, because they supersede others
+            self._acknowledge(*self._in_flight)
+            values = {it.payload for it in self._in_flight[2]}
+            for value in values - self.ledger.find_records(self.broker.log_dir):
+                del self.ledger.records[value]
         return f"kill in {name} after {changes} changes of files, and start"
 
     def _start_after_kill(self):

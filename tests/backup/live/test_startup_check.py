@@ -50,6 +50,17 @@ def test_a_damaged_marker_stops_the_updates_until_it_is_put_back(shop, name, dam
     assert shop.restore("prices")[-1] == shop.sent["prices"][-1]
 
 
+def test_the_verdict_takes_a_lost_marker_for_no_rename(shop):
+    shop.send("prices", 7, key="tea")
+    shop.send("prices", 1, key="milk")
+    shop.send("prices", 6, key="tea")
+    shop.start(**COMPACTING)
+    wait_for_compaction(log := shop.list_logs("prices")[1])  # it loses only its first records
+    shop.stop()
+    output = shop.run(f"rm {log}.compacted-*; inspect-db verdict logs", [3, 4, 5])
+    assert ("but the file name says 4" in output, "Undo the rename" in output) == (True, False)
+
+
 def test_no_copy_begins_without_a_marker_that_a_broker_needs(shop):
     with Client(shop.broker.address) as client:
         client.truncate_topic("prices", 1)

@@ -83,7 +83,7 @@ def this_machine(files: FileSystem | None = None) -> Machine:
 
 def _lock_log_dir(log_dir: str) -> HeldLock:
     """Take the broker's lock. In a live copy, its file also stops all later updates."""
-    effect = "A broker ends its updates for good, and retention can delete its records."
+    effect = "It gets no more updates after this start, and retention can delete its records."
     try:
         with guard_change(log_dir, effect, lambda text: _logger.warning("%s", safe_text(text))):
             return lock_log_directory(log_dir)

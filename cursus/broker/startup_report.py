@@ -143,7 +143,7 @@ def report_links(plan: Plan, paths: Sequence[str]) -> None:
     """Log one warning for the files with hard links that the broker is about to change."""
     if paths:
         _logger.warning(
-            "%s Check your backups. Then stop the broker, and separate the files: %s",
+            "%s Do not rely on such a backup. Stop the broker, and separate the files: %s",
             describe_links(paths),
             format_separate_command(plan.log_dir),
         )

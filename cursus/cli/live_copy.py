@@ -16,7 +16,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.directory import CopyInUseError
 from cursus.backup.live.health import is_stale, read_losses, record_interval
-from cursus.backup.live.rules import DamagedMarkersError, RefusedError, format_losses
+from cursus.backup.live.rules import DamagedMarkersError, RefusedError, format_losses, is_topic_path
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.series.request import Request
 from cursus.backup.sources import BrokerNotReadyError
@@ -146,11 +146,23 @@ def _advise_on_refusal(
     yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
     if not has_verdict:
         yield f"{check}: {verdict} --fill-from {quote(str(path / CURRENT / BACKUP))}"
+    if _has_lost_topic(path):
+        yield (
+            "Do not delete the topic, because its groups would lose their offsets. If you already "
+            'have, the verdict finds no damage: follow "Restore a deleted topic" in '
+            "docs/runbook.md, with this copy as the backup."
+        )
     yield (
         "After `cursus repair`, the updates go on by themselves. If they are still refused then, "
         "or if you recover the log directory or accept it as it is, begin a new copy in an empty "
         "directory. Keep this one until then."
     )
+
+
+def _has_lost_topic(path: Path) -> bool:
+    with suppress(OSError, BackupError):  # the next update reports these
+        return any(map(is_topic_path, read_losses(path)))
+    return False
 
 
 def _format_update_time(path: Path) -> str | None:
@@ -177,8 +189,8 @@ def _list_warnings(copy: LiveCopy) -> Iterator[str]:
 def _describe_omissions(copy: LiveCopy) -> Iterator[str]:
     if copy.strays:
         yield (
-            "warning: the copy leaves out what belongs to no topic, and can keep the broker from "
-            f"starting again. Move it out of {copy.log_dir}: {format_names(copy.strays)}"
+            f"warning: the copy leaves out {format_names(copy.strays)}, which the broker does not "
+            f"use. Move it out of {copy.log_dir}, or the broker may refuse its next start"
         )
     if copy.invalid_checkpoints:
         yield (

@@ -166,6 +166,12 @@ def describe_change(path: str, effect: str) -> str:
     if (side := find_side(os.path.realpath(path))) is None:
         return ""
     text = f"{path} is a live copy. {effect}"
+    if os.path.lexists(side / BACKUP / layout.LOG_DIR_LOCK):
+        return (
+            f"{text} A broker has already run on it, so the copy's other side lacks what was "
+            "written since. To move it to another directory with `cursus replace`, see "
+            '"A broker has started on a live copy" in docs/rare-repairs.md'
+        )
     other = next(side.with_name(name) for name in SIDES if name != side.name)
     if _is_finished(other) and not os.path.lexists(other / BACKUP / layout.LOG_DIR_LOCK):
         return (

@@ -96,7 +96,7 @@ def warn_of_links(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
     """Yield one warning for all files through which a broker would write to another place."""
     if paths := find_linked_files(evidence, plan):
         if plan.in_use:
-            advice = "Check your backups. Then stop the broker, and separate the files:"
+            advice = "Do not rely on such a backup. Stop the broker, and separate the files:"
         else:
             advice = "Separate the files, as their owner or as root:"
         command = format_separate_command(evidence.log_dir)

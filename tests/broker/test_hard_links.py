@@ -98,7 +98,7 @@ def test_a_start_warns_once_and_the_advice_waits_for_its_end(logs, caplog, capsy
         assert runtime.ready
         (message,) = [it.message for it in caplog.records if it.levelname == "WARNING"]
         (warning,) = list_warnings(logs)
-        assert "stop the broker" in warning["text"]
+        assert "Stop the broker" in warning["text"]
         assert message.endswith(f": {warning['command']}")
         assert follow(warning["command"]) == 1
         assert "a broker holds it" in capsys.readouterr().err

@@ -66,5 +66,5 @@ def _describe_process(pid: int) -> str | None:
     target = -int(group) if int(group) > 1 else pid
     return (
         f"{process}. It is stopped, as after Ctrl-Z. Let it finish, with `fg` in its terminal or "
-        f"with `kill -s CONT -- {target}`"
+        f"with `kill -s CONT -- {target}`{' for its process group' if target < 0 else ''}"
     )

@@ -71,6 +71,11 @@ def format_losses(losses: Mapping[str, str]) -> str:
     return f"{first} {losses[first]}{more}"
 
 
+def is_topic_path(path: str) -> bool:
+    """Is this the path of a lost topic, and not of a lost file?"""
+    return path.endswith("/")
+
+
 def require_same_store(old: State, source: UpdateSource) -> None:
     """A broker never creates the directory of its internal topic again."""
     known = old.topics.get(layout.INTERNAL_TOPIC)
@@ -159,7 +164,7 @@ class Rules:
 
     def _list_lost_files(self) -> Iterator[tuple[str, str]]:
         for path, why in self._losses.items():
-            if not path.endswith("/"):
+            if not is_topic_path(path):
                 yield path, why
             elif (topic := path[:-1]) in self._continued_topics:
                 # In another directory, only the files show that this is the lost topic.

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -137,3 +138,19 @@ def test_no_update_overwrites_the_side_of_a_first_update_that_a_broker_has_used(
     assert "a broker or a repair has used" in shop.run(
         "cursus backup --log-dir logs --update live", [1]
     )
+
+
+def test_the_manual_moves_a_used_copy_with_its_later_records(shop, caplog):
+    shop.stop()
+    own_dir, shop.logs = shop.logs, shop.backup
+    shop.start()
+    shop.send("orders", 2)
+    shop.stop()
+    warning = start_and_get_warning(shop.backup, caplog)
+    assert ("a/backup" in warning, "has already run on it" in warning) == (False, True)
+    manual = Path(__file__).parents[3].joinpath("docs/rare-repairs.md").read_text()
+    section = manual.partition("## A broker has started on a live copy")[2].partition("\n## ")[0]
+    commands = "\n".join(re.findall("^    (.*)", section, re.MULTILINE))
+    (shop.backup / layout.CHECKSUM_LIST).unlink()
+    shop.run(f"rm -rf {own_dir}; mkdir logs; copy=live dir=logs\n{commands}")
+    assert read_numbers(own_dir) == shop.sent["orders"]

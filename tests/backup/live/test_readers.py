@@ -107,7 +107,9 @@ def test_the_copy_does_not_overtake_the_directory_it_is_compared_with(
 def test_diff_compares_the_records_of_one_update(shop, updates, capsys):
     shop.run(f"cursus backup --log-dir {COPY} -o earlier")
     shop.send("orders", 3)
+    updates.append(None)  # an update opens files of the copy too
     shop.copy.update()
+    updates.clear()
     inspect_db(["diff", "earlier", COPY])
     assert (updates[0], "gains 3 records" in capsys.readouterr().out) == (True, True)
 

@@ -370,6 +370,8 @@ def test_a_lost_topic_directory_is_remembered(shop, sequel):
     with Client(shop.broker.address) as client:
         sequel(shop, client)
     shop.require_refusal(f"^orders/.* {GONE}")
+    advice = shop.run("cursus backup --log-dir logs --update live", [1])
+    assert '"Restore a deleted topic"' in advice
     assert shop.restore() == shop.sent["orders"]
 
 

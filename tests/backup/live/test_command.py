@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -16,6 +17,7 @@ from server.running import wait_for
 
 from cursus import layout
 from cursus.backup.live import directory
+from cursus.backup.live.rules import RefusedError
 from cursus.backup.series.request import Request
 from cursus.cli import live_copy
 from cursus.cli.main import main
@@ -119,6 +121,22 @@ def test_the_service_waits_for_the_broker_and_for_its_disk(shop):
         lines = wait_for_line("Copied")
     assert sum(line.startswith("Copied") for line in lines) == 3
     assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.parametrize(("took", "pause"), [(1, 59), (30, 270), (1000, 2600)])
+def test_a_long_refusal_is_not_repeated_at_once(tmp_path, monkeypatch, took, pause):
+    clock = [0]
+
+    def refuse(_copy):
+        clock[0] += took
+        raise RefusedError("no")
+
+    monkeypatch.setattr(live_copy.LiveCopy, "update", refuse)
+    fake = SimpleNamespace(time=time.time, monotonic=lambda: clock[0], sleep=sys.exit)
+    monkeypatch.setattr(live_copy, "time", fake)
+    with pytest.raises(SystemExit) as slept:
+        live_copy.run_updates(str(tmp_path), str(tmp_path), 60, print)
+    assert slept.value.code == pause
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import pytest
 
 from backup.live.conftest import COMPACTING, change_bytes, wait_for_compaction
 from cursus import layout
+from cursus.backup.copy_files import BackupError
 from cursus.backup.live.update import LiveCopy
 from cursus.client.sync import Client, Consumer
 from cursus.evidence.fs.files import EvidenceFile
@@ -118,6 +119,32 @@ def test_the_copy_stays_fresh_if_a_restore_needs_no_more(shop, accident, strays)
         shop.send("orders")
         shop.copy.update()
         assert (shop.copy.strays, shop.restore()) == (strays, shop.sent["orders"])
+
+
+#: Root loses its right to read everything, as the account of a broker lacks it.
+UNPRIVILEGED_BROKER = """
+import os, sys
+without_rights = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] * (os.geteuid() == 0)
+words = [*without_rights, os.path.join(os.path.dirname(sys.executable), "cursus"), "serve"]
+os.execvp(words[0], words)
+"""
+
+
+def test_an_unreadable_directory_is_left_out_unless_it_is_a_topic(shop):
+    shop.stop()
+    shop.broker.program = ["-c", UNPRIVILEGED_BROKER]
+    with (shop.root / "broker.log").open("ab") as shop.broker.log:
+        shop.broker.start()
+    shop.send("orders")
+    try:
+        shop.run("cp -r logs/orders logs/orders.bak; chmod 0 logs/orders.bak")
+        shop.copy.update()
+        assert (shop.copy.strays, shop.restore()) == (["orders.bak"], shop.sent["orders"])
+        shop.run("chmod 0 logs/prices")
+        with pytest.raises(BackupError, match="prices: Permission denied"):
+            shop.copy.update()
+    finally:
+        shop.run("chmod 700 logs/orders.bak logs/prices")
 
 
 def test_an_update_scans_only_new_bytes(shop, monkeypatch):

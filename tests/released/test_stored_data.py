@@ -230,7 +230,7 @@ def test_a_live_copy_keeps_its_state_and_its_refusal_and_is_restored(release, tm
         assert {"parcels", "carts"} <= state.topics.keys()
         content = (copy / side / "backup" / lost).read_bytes()
         assert state.files[lost].digest == hashlib.sha256(content).hexdigest()
-    with CopyDirectory(copy, str(tmp_path / "live/logs"), Durable()).remember_damage() as damaged:
+    with CopyDirectory(copy, str(tmp_path / "live/logs"), Durable()).remember_losses() as damaged:
         assert list(damaged) == [lost]
     words = ["replace", "--log-dir", "live/logs", "--with", "live/copy/current/backup"]
     command = [warm_commands() / "cursus", *words, "--archive", "old", "--execute"]

@@ -13,6 +13,7 @@ from campaigns.live_copy.broker import DAY, FAILURES, Broker
 from campaigns.live_copy.ledger import Ledger, Place
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.formats.record import Record
+from cursus.storage.errors import StoreError
 
 EVENTS = "trips"
 TOPICS = {
@@ -159,7 +160,13 @@ class Work:
                 coordinator.abort(owner)
                 await wait_for_journal()
 
-        self.storage.run(request())
+        try:
+            self.storage.run(request())
+        except StoreError as error:
+            # The ID has expired, but a checkpoint has its epoch. The next initialisation raises it.
+            if error.code != "stale_producer_epoch":
+                raise
+            ending = "fail to commit"
         if ending == "commit":
             self._acknowledge(where, first, records)
         return f"{ending} the transaction {name} in {where}"

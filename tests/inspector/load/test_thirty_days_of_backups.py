@@ -27,6 +27,8 @@ from support.upkeep_help import HOUR, ManualMachine, store
 from support.warm_commands import warm_commands
 
 import inspect_db
+from cursus.backup import restore_line
+from cursus.backup.replace import replacement
 from cursus.backup.series import checks
 from cursus.backup.series.request import Request
 from cursus.backup.series.run import run_series
@@ -99,6 +101,7 @@ class Month:
         #: The first and last second of the recovery, and the backups from before it.
         self.recovery, self.before_recovery = ("", ""), set()
         monkeypatch.setattr(durable, "read_birth_ns", self.read_birth)
+        monkeypatch.setattr(restore_line, "read_clock", self.read_clock)
         self.start()
         for topic, count in PARTITIONS.items():
             self.storage.create_topic(topic, {"partitions": count})
@@ -109,6 +112,9 @@ class Month:
             self.register(group)
 
     # -- time --------------------------------------------------------------------------------
+
+    def read_clock(self):
+        return datetime.fromtimestamp(self.world.now // SECOND, UTC)
 
     def read_birth(self, path):
         """No program can set a birth time, so a file is born when the engine first sees it."""
@@ -258,7 +264,10 @@ class Month:
     def restore(self, day):
         self.stop()
         backup = self.list_backups(day)[-1]
-        self.run(f"cursus replace --log-dir data --with {backup} --archive archive --execute")
+        self.tick()
+        with replacement(str(self.log_dir), str(backup), f"{self.root}/archive-{self.day}") as it:
+            it.execute()
+        self.tick()
         self.ledger = copying.deepcopy(self.ledgers[name_of(backup)])
         self.start()
 

@@ -56,6 +56,8 @@ COLUMNS_WITH_PATHS = (
     ("way_out_with_offsets", "text"),
     ("way_out_with_offsets", "command"),
     ("history_backups", "backup"),
+    ("restores", "source"),
+    ("restores", "archive"),
     ("_backup_files", "backup"),
     ("_backup_files", "path"),
 )

@@ -91,13 +91,13 @@ def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
 
 
 def read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, bytes]]:
-    """Like :func:`read_chunks`, but with zeros, which are no checksums, for unreadable ones."""
+    """Like :func:`read_chunks`, but with zeros for the unreadable parts of a dispensable file."""
     for position in range(start, end, _CHUNK_BYTES):
         stop = min(position + _CHUNK_BYTES, end)
         try:
             yield from read_chunks(entry.file, position, stop, entry.log_bytes)
         except OSError:
-            if not layout.is_checksum_file(entry.path):
+            if not layout.is_dispensable(entry.path):
                 raise
             yield position, bytes(stop - position)
 

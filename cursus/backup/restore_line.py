@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from datetime import UTC, datetime
 
 from cursus import layout
 from cursus.backup.trees import Listing
 from cursus.evidence import recovery_report
-from cursus.evidence.fs.files import open_file
 from cursus.evidence.live_copy import name_current_backup
+from cursus.evidence.restores import read_restore_history
 from cursus.formats.recovery import restore_history
 
 
@@ -21,9 +20,6 @@ def read_clock() -> datetime:
 
 def extend_history(source: str, entries: Listing, archive: str) -> bytes:
     """Return the restores of ``source``, whose files are ``entries``, followed by this one."""
-    earlier = b""
-    with suppress(OSError), open_file(os.path.join(source, layout.RESTORE_HISTORY)) as file:
-        earlier = file.pread(min(file.size, restore_history.MAX_BYTES), 0)
     now = read_clock()
     is_recovery = os.path.lexists(recovery_report.report_path(source))
     restore = restore_history.Restore(
@@ -32,7 +28,7 @@ def extend_history(source: str, entries: Listing, archive: str) -> bytes:
         source=name_current_backup(source),
         archive=archive if _has_data(archive) else None,
     )
-    return restore_history.append(earlier, restore)
+    return restore_history.append(read_restore_history(source), restore)
 
 
 def _find_last_write(entries: Listing, now: datetime) -> datetime:

@@ -245,7 +245,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
         size=source.size,
         running=source.broker_is_running,
         left_out=tuple(
-            filterfalse(layout.is_checksum_file, sorted(source.non_files.keys() - directories))
+            filterfalse(layout.is_dispensable, sorted(source.non_files.keys() - directories))
         ),
         warnings=(*attributes.warnings(target), *warnings),
     )

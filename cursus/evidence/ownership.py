@@ -54,7 +54,10 @@ _LOG_KINDS: Final = frozenset(
 _HEAD_BYTES: Final = 1 << 16
 #: Maximum number of entries that are listed as reasons not to empty the directory.
 _MAX_LISTED_PATHS: Final = 20
-_DISPENSABLE: Final = ". You can delete it, which only leaves its records unchecked"
+_DISPENSABLE: Final = {
+    FileKind.SEGMENT_CHECKSUMS: ". You can delete it, which only leaves its records unchecked",
+    FileKind.RESTORE_HISTORY: ". You can delete it, because it only lists earlier restores",
+}
 _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 
 
@@ -331,8 +334,7 @@ def find_unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str
                 with evidence.open(entry.path):
                     pass
             except UnreadableError as error:
-                advice = _DISPENSABLE if entry.kind is FileKind.SEGMENT_CHECKSUMS else ""
-                yield entry.path, error.finding.message + advice
+                yield entry.path, error.finding.message + _DISPENSABLE.get(entry.kind, "")
 
 
 def _read_only_directories(evidence: Evidence, owners: Ownership) -> list[str]:

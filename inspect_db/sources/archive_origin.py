@@ -73,7 +73,7 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
 
 def _is_relevant(parts: tuple[str, ...], *, directory: bool) -> bool:
     kind = layout.classify(parts, directory=directory).kind
-    is_optional = kind in {FileKind.UNKNOWN, FileKind.SEGMENT_CHECKSUMS}
+    is_optional = kind is FileKind.UNKNOWN or kind in layout.DISPENSABLE_KINDS
     return not is_optional and layout.file_class(kind) not in _IRRELEVANT
 
 

@@ -106,7 +106,9 @@ def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
     assert (len(copiers) > 1, found.unfinished) == (trouble != "no threads", trouble in errors)
     assert {it for it in copiers if it.is_alive()} <= {threading.current_thread()}
     assert replace(*WHOLE)[0] == 0
-    assert files("log", without=[LOCK]) == files("backup", without=[layout.CHECKSUM_LIST])
+    assert files("log", without=[LOCK, layout.RESTORE_HISTORY]) == files(
+        "backup", without=[layout.CHECKSUM_LIST]
+    )
     assert files("archive") == old
 
 
@@ -118,7 +120,9 @@ def test_a_backup_goes_into_service_and_the_old_files_into_the_archive(way):
     kept = [(it.st_ino, it.st_mode) for it in map(os.stat, ("log", f"log/{LOCK}"))]
     assert replace(*WHOLE)[0] == 0
     assert (files("archive"), files("backup")) == (old, backup)
-    assert files("volume", without=[LOCK]) == files("backup", without=[layout.CHECKSUM_LIST])
+    assert files("volume", without=[LOCK, layout.RESTORE_HISTORY]) == files(
+        "backup", without=[layout.CHECKSUM_LIST]
+    )
     assert [(it.st_ino, it.st_mode) for it in map(os.stat, ("log", f"log/{LOCK}"))] == kept
     assert (os.stat(f"archive/{LOG}").st_ino == inode) == (way == "rename")
     archived = (Path("archive"), *Path("archive").rglob("*"))

@@ -77,7 +77,7 @@ class UpdateSource(RunningBrokerSource):
     def refuse_special_files(self) -> None:
         """Raise :class:`BackupError` if the cut has an entry that cannot be copied."""
         for path in sorted(self._special_files):
-            if not layout.is_checksum_file(path):
+            if not layout.is_dispensable(path):
                 raise BackupError(
                     f"{path} is a link or a special file, which no backup can have. Remove it "
                     "from the log directory, or put the real file in its place"

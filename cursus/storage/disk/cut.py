@@ -290,7 +290,7 @@ class Cut:
             self._taken.add(path)
             status = self._statuses[path]
             assert status is not None
-            if content == b"" and layout.is_checksum_file(path):
+            if content == b"" and layout.is_dispensable(path):
                 status = replace(status, size=0, mode=FILE_MODE)
             return CutFile(path, status, content)
 
@@ -325,8 +325,8 @@ class Cut:
 
 
 def _may_stay_empty(path: str, error: OSError) -> bool:
-    """May the copy of this unreadable file be empty? Its records are unchecked either way."""
-    return layout.is_checksum_file(path) and error.errno not in DESCRIPTOR_ERRORS
+    """May the copy of this unreadable file be empty? It is of no use either way."""
+    return layout.is_dispensable(path) and error.errno not in DESCRIPTOR_ERRORS
 
 
 def _is_deleted_but_open(path: str, status: FileStatus) -> bool:

@@ -1,6 +1,7 @@
 """After any crash in ``cursus replace``, no file is lost and no broker starts on a mixture."""
 
 import errno
+import json
 import os
 import random
 import shutil
@@ -80,6 +81,7 @@ class Scene:
             assert archived in ({}, self.old), "a part of the archive looks whole"
         if f"log/{layout.GUARD}/{layout.GUARD_SEGMENT}" not in tree:
             assert here in (self.old, self.new), "a mixture has no guard"
+            assert count_restores(tree) == (self.source and here == self.new)
             return "old" if here == self.old else "new"
         return "refuses"
 
@@ -88,6 +90,7 @@ class Scene:
         tree = read_tree(self.root, locks=True)
         assert (storage(tree, "log"), storage(tree, "archive")) == (self.new, self.old)
         assert not [path for path in tree if layout.GUARD in path]
+        assert count_restores(tree) == self.source
         assert {path: tree[f"log/{path}"].data for path in LITTER} == LITTER
 
 
@@ -95,11 +98,17 @@ def below(tree, folder):
     return {p[len(folder) + 1 :]: it for p, it in tree.items() if p.startswith(f"{folder}/")}
 
 
+def count_restores(tree):
+    leaf = tree.get(f"log/{layout.RESTORE_HISTORY}")
+    return len([json.loads(it) for it in leaf.data.splitlines()]) if leaf else 0
+
+
 def storage(tree, folder):
+    others = layout.GUARD, layout.LOG_DIR_LOCK, layout.RESTORE_HISTORY
     return {
         path: leaf.data
         for path, leaf in below(tree, folder).items()
-        if leaf and path not in LITTER and not path.startswith((layout.GUARD, layout.LOG_DIR_LOCK))
+        if leaf and path not in LITTER and not path.startswith(others)
     }
 
 

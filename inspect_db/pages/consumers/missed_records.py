@@ -83,6 +83,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
 
     ``undecided`` has the ranges that the group may or may not have read, and ``ended_epochs`` has
     those from its earlier epochs. ``possibly_missed`` is ``undecided`` without ordinary retention.
+    ``stood_still`` has those in which the group made no commit for longer than the retention.
     If ``min_step`` is above 1, smaller steps were not searched.
     """
     query, values = named_queries()["never_received"], {"group": group}
@@ -107,6 +108,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
         for item in undecided
         if item["reason"] != "retention" or (item["topic"], item["partition"]) in leaps
     ]
+    stood_still = [item for item in undecided if item["stood_still_hours"] is not None]
     unassigned_counts = [
         item["records"] or 0 for item in missed_ranges if item["reason"] == "not_assigned"
     ]
@@ -115,6 +117,8 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
         "never_received_total": len(missed_ranges),
         "undecided": undecided[:LIST_LIMIT],
         "undecided_total": len(undecided),
+        "stood_still": stood_still[:LIST_LIMIT],
+        "stood_still_total": len(stood_still),
         "ended_epochs": ended[-LIST_LIMIT:],
         "ended_epochs_total": len(ended),
         "unassigned": {"partitions": len(unassigned_counts), "records": sum(unassigned_counts)}

@@ -139,3 +139,42 @@ def test_a_group_that_may_have_skipped_records_needs_attention(restarts):
     assert {"truncated", "began-at-0"} & skipping == {"truncated"}
     for path in ("groups", "topic/truncated"):
         assert "may have skipped records" in restarts.page(f"/-/cursus/a/{path}")
+
+
+@pytest.mark.slow
+def test_a_pause_beyond_the_retention_is_named_first(tmp_path):
+    """Retention has long passed the loss, and the idle topic has a pause of the same length."""
+    world = World(tmp_path / "data", pause=3600)
+    topics = {"a-healthy": "orders", "b-idle": "retries", "c-short": "orders", "d-stood": "orders"}
+    for topic in ("orders", "retries"):
+        world.create(topic)
+    for group, topic in topics.items():
+        world.register(group, topic)
+
+    def work(rounds, *absent):
+        for _ in range(rounds):
+            for topic in {topics[it] for it in topics.keys() - absent}:
+                world.send(topic, 0, 4)
+            for group in sorted(topics.keys() - absent):
+                world.read(group, 0, 1000)
+        for topic in ("orders", "retries"):
+            world.retain(topic, 0)
+
+    work(5)
+    work(4, "b-idle", "c-short", "d-stood")
+    work(60, "b-idle", "d-stood")
+    work(25)
+    lost = set(range(world.logs["orders"][0][1])) - world.live["d-stood"].got[0]
+    assert min(lost) == 20
+    inspect_db.build(world.close(), tmp_path / "a.db")
+    site = Site({"a": tmp_path / "a.db"})
+    first, *others = site.json("/a/query-never_received.json?_shape=array")
+    assert (first["group_name"], first["certainty"]) == ("d-stood", "unknown")
+    assert first["stood_still_hours"] > 168
+    assert first["first_offset"] <= min(lost) <= max(lost) <= first["last_offset"]
+    assert {it["stood_still_hours"] for it in others} == {None}
+    assert {it["group_name"] for it in others} == set(topics)
+    for group in topics:
+        text = text_of(site.page(f"/-/cursus/a/group/{group}"))
+        assert ("The group stood still at 20 from" in text) == (group == "d-stood")
+        assert group != "d-stood" or "show none" not in text

@@ -3,8 +3,8 @@
 -- occasion: offsets and groups
 -- answer: event who initialisation outcome
 -- how to read: The newest event is first. Events are offset commits, registrations and deletions of
---   groups, and changes to transactions. For ordinary records, use the query
---   `written_between`. If `initialisation` is 1, a producer was initialised, which the journal stores as an
+--   groups, changes to transactions, restores and installed recoveries. For ordinary records, use the
+--   query `written_between`. If `initialisation` is 1, a producer was initialised, which the journal stores as an
 --   abort. A transaction ended only where `outcome` has a value.
 -- if commits are missing: The timeline may not include these events
 -- parameter limit: Maximum number of rows. (default 20) [integer]

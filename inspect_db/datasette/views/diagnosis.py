@@ -22,6 +22,7 @@ from inspect_db.pages.consumers import backups
 from inspect_db.pages.consumers.missed_marks import mark_groups
 from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
+from inspect_db.sql import restores
 from inspect_db.values import SIGNED_MAX
 
 #: ``way_out``, as a table and as a template variable, means the recovery steps.
@@ -35,6 +36,8 @@ def show_overview(page: Page) -> Any:
     document |= mark_groups(page.connection, survey, [it for one in lists for it in one["items"]])
     if set(backups.TABLES).issubset(page.viewable_tables):
         document["backup_history"] = backups.describe_history(page.connection)
+    if set(restores.TABLES).issubset(page.viewable_tables):
+        document["restores"] = [it._asdict() for it in restores.list_restores(page.connection)]
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",

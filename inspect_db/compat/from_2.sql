@@ -82,12 +82,12 @@ from _old_lifecycle_records;
 create table snapshots as
 select group_name, topic, epoch, revision, long_time(timestamp) as committed_at, state, disposition,
     code, short_digest(canonical) as content, file_id, position,
-    state <> 'deleted' and exists (
+    @is_in_history(state) and exists (
         select 1
         from _old_offset_snapshots as o
         where (o.group_name, o.topic, o.epoch, o.revision)
             = (s.group_name, s.topic, s.epoch, s.revision)
-          and o.state <> 'deleted'
+          and @is_in_history(o.state)
           and o.canonical <> s.canonical
     ) as disputed
 from _old_offset_snapshots as s;
@@ -119,7 +119,7 @@ select group_name, epoch, count(distinct content) > 1 as conflicting,
     min(written_at) filter (where type = 'group_tombstone') as deleted,
     @minus(epoch, 1) as epoch_before
 from lifecycle_records
-where state <> 'deleted'
+where @is_in_history(state)
 group by group_name, epoch;
 
 create index temp.lifecycles_by_group on lifecycles (group_name, epoch);
@@ -152,7 +152,7 @@ with commits as (
     select group_name, epoch, max(committed_at) as last_commit, max(disputed) as disputed,
         count(distinct revision || ' ' || hex(topic)) as commits
     from snapshots
-    where state <> 'deleted'
+    where @is_in_history(state)
     group by group_name, epoch
 ),
 lives as (
@@ -181,7 +181,7 @@ with pairs as (
         lead(committed_at) over history as committed_after
     from snapshots
     join _old_offset_snapshot_items using (file_id, position)
-    where state <> 'deleted'
+    where @is_in_history(state)
       and (group_name, topic) not in (select group_name, topic from disputes)
     window history as (partition by group_name, topic, item_partition order by epoch, revision)
 )

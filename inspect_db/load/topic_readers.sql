@@ -12,7 +12,7 @@ from (
         select topic, group_name, iif(type = 'group_tombstone', epoch - 1, epoch) as epoch,
             written_at as at
         from lifecycle_records
-        where state not in ('deleted', 'unconfirmed')
+        where @is_confirmed(state)
         union all
         select topic, group_name, epoch, first_committed_at from snapshot_runs where not unconfirmed
     )

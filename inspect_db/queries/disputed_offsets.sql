@@ -11,7 +11,7 @@ with history as (
         h.*,
         rank() over (partition by h.group_name, h.topic, h.path order by epoch desc, revision desc) as place
     from offset_history as h
-    where h.state <> 'deleted'
+    where @is_in_history(h.state)
       and (h.group_name, h.topic) in (select group_name, topic from snapshots where disputed = 1)
 ),
 disputes as (

@@ -26,5 +26,5 @@ from offset_history
 where group_name = :group
   and (:topic is null or topic = :topic)
   and (:partition is null or partition = :partition)
-  and state <> 'deleted'
+  and @is_in_history(state)
 order by topic, epoch, revision, partition

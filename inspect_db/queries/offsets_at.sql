@@ -22,7 +22,7 @@ lives as materialized (
         select group_name, epoch, 0 as ended from begun
         union all
         select group_name, epoch, type = 'group_tombstone' from lifecycle_records
-        where written_at <= :moment and state not in ('deleted', 'unconfirmed')
+        where written_at <= :moment and @is_confirmed(state)
           and (:group is null or group_name = :group)
     )
     group by group_name
@@ -32,11 +32,11 @@ select distinct b.group_name, b.topic, s.partition, s.epoch, s.committed_offset,
     s.backup, s.unconfirmed
 from begun as b
 cross join offset_history as s using (group_name, topic, epoch)
-where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and s.state <> 'deleted'
+where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and @is_in_history(s.state)
   and s.revision = (
     select revision from snapshots
     where (group_name, topic, epoch) = (b.group_name, b.topic, b.epoch)
-      and revision <= b.at_most and committed_at <= :moment and state <> 'deleted'
+      and revision <= b.at_most and committed_at <= :moment and @is_in_history(state)
     order by revision desc
   )
 order by b.group_name, b.topic, s.partition

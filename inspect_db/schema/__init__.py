@@ -10,6 +10,10 @@ A database must work in any SQLite 3.37 without functions of our own. So express
 and queries need are macros, such as ``@minus(log_end, log_start)``. :func:`expand` replaces each
 with plain SQL from the ``_expand_`` function of the same name. The arguments must be column names
 or literals. ``@include(folder, name)`` stands for the SQL in another file of the package.
+SQL in Python passes through :func:`expand` too.
+
+Two macros say which commits count: ``@is_in_history(state)`` for a list of them, and
+``@is_confirmed(state)`` for a conclusion from them.
 
 Two macros exist because offsets are unsigned 64-bit numbers, while SQLite's integers are signed. A
 number that does not fit is stored as a text of 20 digits, such as ``'09223372036854775808'``.
@@ -22,7 +26,7 @@ while offsets, revisions and lifecycle epochs are ``any``.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -103,36 +107,43 @@ def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
-_MACRO_CALL: Final = re.compile(
-    r"@(minus|short_time|time_of_second|json_number|is_start|include)\(([^()]+)\)"
-)
+def _expand_is_in_history(state: str) -> str:
+    """Return SQL that tests whether a commit, registration or tombstone is listed in a history.
+
+    This leaves out only the segments that are marked as deleted, which no broker reads.
+    """
+    return f"{state} <> 'deleted'"
 
 
-def _expand_call(call: re.Match[str]) -> str:
-    arguments = call[2].split(", ")
-    match call[1]:
-        case "minus":
-            return _expand_minus(*arguments)
-        case "short_time":
-            return _expand_short_time(*arguments)
-        case "time_of_second":
-            return _expand_time_of_second(*arguments)
-        case "is_start":
-            return _expand_is_start(*arguments)
-        case "include":
-            return read_sql_script(*arguments)
-        case _:
-            return _expand_json_number(*arguments)
+def _expand_is_confirmed(state: str) -> str:
+    """Return SQL that tests whether a record of the history may also prove a loss or a stall.
 
-
-def expand(sql: str) -> str:
-    """Replace the macros in ``sql``."""
-    return _MACRO_CALL.sub(_expand_call, sql)
+    A restore may have abandoned an ``unconfirmed`` record. Only databases of schema 13 have any.
+    """
+    return f"{state} not in ('deleted', 'unconfirmed')"
 
 
 def read_sql_script(folder: str, name: str) -> str:
     """The SQL in a file of the package."""
     return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))
+
+
+_MACROS: Final[dict[str, Callable[..., str]]] = {
+    "minus": _expand_minus,
+    "short_time": _expand_short_time,
+    "time_of_second": _expand_time_of_second,
+    "json_number": _expand_json_number,
+    "is_start": _expand_is_start,
+    "is_in_history": _expand_is_in_history,
+    "is_confirmed": _expand_is_confirmed,
+    "include": read_sql_script,
+}
+_MACRO_CALL: Final = re.compile(rf"@({'|'.join(_MACROS)})\(([^()]+)\)")
+
+
+def expand(sql: str) -> str:
+    """Replace the macros in ``sql``."""
+    return _MACRO_CALL.sub(lambda call: _MACROS[call[1]](*call[2].split(", ")), sql)
 
 
 @cache

@@ -1,0 +1,65 @@
+"""SQL says which commits count with ``@is_in_history`` and ``@is_confirmed``, and in no other way.
+
+The macros are in ``inspect_db/schema/__init__.py``. With a condition that is spelled out, a reader
+cannot tell a decision from an omission.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).resolve().parents[2] / "inspect_db"
+_STATE = "'(?:deleted|unconfirmed)'"
+#: A condition that leaves out one of the two states.
+SPELLING = re.compile(
+    rf"(?:<>|!=|\bis\s+not|\bnot\s+in\s*\([^)]*?|\bnot\s+\(?[\w.]+\s+(?:=|is|in\s*\([^)]*?))\s*{_STATE}"
+    r"|\bunconfirmed\s+(?:is\s+not|<>|!=)\s*1|\bunconfirmed\s+(?:=|is)\s*0",
+    re.IGNORECASE,
+)
+OF_RECORDS = "it selects the records of any topic, which no backup adds"
+#: How often a file spells such a condition out, and why.
+EXEMPT = {
+    "schema/__init__.py": (2, "defines the macros"),
+    "schema/002_consumers.sql": (1, "the stored state of a live record is null"),
+    "load/totals.sql": (2, "a record in a deleted segment still proves that it was written"),
+    "load/tables/staged_records.py": (1, OF_RECORDS),
+    "queries/backup_records.sql": (2, OF_RECORDS),
+    "fleet/query.py": (1, OF_RECORDS),
+}
+# TO BE EMPTIED, AND THEN DELETED: these files do not use the macros yet.
+NOT_YET_CONVERTED = {
+    "compat/queries.sql",
+    "load/publish/history.py",
+    "pages/consumers/missed_records.py",
+    "pages/consumers/offset_history.py",
+    "pages/timeline/event_scan.py",
+    "queries/never_received.sql",
+    "sql/backup_history.py",
+    "sql/commit_history.py",
+    "sql/single_query_notes.py",
+    "sql/table_limits.py",
+}
+
+
+def test_no_file_spells_out_which_commits_count() -> None:
+    counts = {
+        path.relative_to(PACKAGE).as_posix(): len(SPELLING.findall(path.read_text("utf-8")))
+        for path in (*PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.sql"))
+    }
+    found = {name: n for name, n in counts.items() if n and name not in NOT_YET_CONVERTED}
+    assert found == {name: count for name, (count, _) in EXEMPT.items()}
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        *("s.state<>'deleted'", "state != 'unconfirmed'", "state IS NOT 'deleted'"),
+        *("state not in ('unconfirmed', 'deleted')", "not state = 'deleted'"),
+        *("not (s.state in ('deleted'))", "unconfirmed is not 1", "unconfirmed = 0"),
+    ],
+)
+def test_the_test_sees_a_spelling(condition: str) -> None:
+    assert len(SPELLING.findall(condition)) == 1

@@ -6,7 +6,7 @@
 --   commit before the given time, the query shows an earlier commit or none, so the offset can be
 --   too low or missing. If compaction removed the tombstone of a deleted group, the group is still
 --   shown. Groups and partitions without a commit on disk for that time have no row, but a note
---   lists them. If `unconfirmed` is 1, a restore may have abandoned the commit.
+--   lists them.
 -- if commits are missing: An offset at this time can be too low or missing
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.

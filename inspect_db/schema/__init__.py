@@ -107,6 +107,20 @@ def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
+def _expand_begins_batch(group: str, ended: str, last_commit: str, window: str) -> str:
+    """Return SQL that tests whether a tombstone is not of one batch with the previous row's.
+
+    When a topic is truncated or deleted, the broker ends its groups at once, in the order of their
+    names. So a batch of tombstones is a sign of that.
+    """
+    previous = f"lag({ended}) over {window}"
+    return (
+        f"not coalesce(cast(lag({group}) over {window} as blob) < cast({group} as blob)\n"
+        f"    and (julianday({ended}) - julianday({previous})) * 86400 < 2\n"
+        f"    and coalesce({last_commit}, '') <= {previous}, 0)"
+    )
+
+
 def _expand_is_in_history(state: str) -> str:
     """Return SQL that tests whether a commit, registration or tombstone is listed in a history.
 
@@ -134,6 +148,7 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
     "time_of_second": _expand_time_of_second,
     "json_number": _expand_json_number,
     "is_start": _expand_is_start,
+    "begins_batch": _expand_begins_batch,
     "is_in_history": _expand_is_in_history,
     "is_confirmed": _expand_is_confirmed,
     "include": read_sql_script,
@@ -141,9 +156,16 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
 _MACRO_CALL: Final = re.compile(rf"@({'|'.join(_MACROS)})\(([^()]+)\)")
 
 
+def _expand_call(call: re.Match[str]) -> str:
+    # Users read the expanded SQL, so further lines get the indentation of the first.
+    line = call.string[call.string.rfind("\n", 0, call.start()) + 1 : call.start()]
+    indentation = line.removesuffix(line.lstrip())
+    return _MACROS[call[1]](*call[2].split(", ")).rstrip().replace("\n", f"\n{indentation}")
+
+
 def expand(sql: str) -> str:
     """Replace the macros in ``sql``."""
-    return _MACRO_CALL.sub(lambda call: _MACROS[call[1]](*call[2].split(", ")), sql)
+    return _MACRO_CALL.sub(_expand_call, sql)
 
 
 @cache

@@ -206,6 +206,47 @@ def test_a_topic_without_the_partition_was_created_again(tmp_path):
     assert read_losses(build(world.directory), "billing") == [("topic_recreated", *NEW_LOG)]
 
 
+def read_both_stories(path):
+    """Return the causes in ``offset_losses``, and whether ``topic_history`` has a new topic."""
+    with inspect_db.open(path) as database:
+        events = [row["event"] for row in database.query("topic_history", topic="orders").dicts()]
+        return database.sql("select cause from offset_losses").rows, "recreated" in events
+
+
+def test_a_partition_that_has_lost_its_segments_is_no_sign_of_a_new_topic(tmp_path):
+    with closing(World(tmp_path / "data")) as world:
+        play(world, "orders", "-a +a")
+    for _, segment in world.segments("orders", 0):
+        segment.unlink()
+    assert read_both_stories(build(world.directory)) == ([("group_deleted",)], False)
+
+
+@pytest.mark.parametrize(
+    ("partition", "lost_epoch", "cause"),
+    [
+        (1, 1, "topic_recreated"),
+        # Only topic_history, which says "probably", concludes something from a registration.
+        (0, 0, "group_deleted"),
+    ],
+)
+def test_a_missing_partition_is_a_sign_of_a_new_topic(partition, lost_epoch, cause, tmp_path):
+    with closing(World(tmp_path / "data")) as world:
+        world.create("orders", 2)
+        world.register("billing", "orders")
+        world.storage.commit_offsets("billing", "orders", {partition: 8})
+        world.delete("orders")
+        world.create("orders", 1)
+        world.send("orders", 0, 9)
+        world.register("billing", "orders")
+    with closing(sqlite3.connect(path := build(world.directory))) as connection:
+        connection.executescript(f"""
+            delete from lifecycle_records where epoch = {lost_epoch};
+            update group_lives set topic = null, began = null where epoch = {lost_epoch};
+            {read_sql_script("load", "totals.sql")}
+        """)
+    assert read_both_stories(path) == ([(cause,)], True)
+
+
 @pytest.mark.parametrize(
     ("steps", "lost_epoch", "expected"),
     [

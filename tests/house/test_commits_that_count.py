@@ -25,6 +25,7 @@ EXEMPT = {
     "schema/__init__.py": (2, "defines the macros"),
     "schema/002_consumers.sql": (1, "the stored state of a live record is null"),
     "load/totals.sql": (2, "a record in a deleted segment still proves that it was written"),
+    "queries/never_received.sql": (1, "this is the state of a group"),
     "load/tables/staged_records.py": (1, OF_RECORDS),
     "queries/backup_records.sql": (2, OF_RECORDS),
     "fleet/query.py": (1, OF_RECORDS),
@@ -33,10 +34,7 @@ EXEMPT = {
 NOT_YET_CONVERTED = {
     "compat/queries.sql",
     "load/publish/history.py",
-    "pages/consumers/missed_records.py",
     "pages/consumers/offset_history.py",
-    "pages/timeline/event_scan.py",
-    "queries/never_received.sql",
     "sql/backup_history.py",
     "sql/commit_history.py",
     "sql/single_query_notes.py",

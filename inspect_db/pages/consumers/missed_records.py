@@ -21,6 +21,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
+from inspect_db.schema import expand
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name, to_sql_number
@@ -62,20 +63,20 @@ cross join offset_history as o
 where not o.unconfirmed
 """
 #: The steps among the latest 2,000 offsets that a group has committed for one topic in one epoch.
-_LATEST_STEPS: Final = """
+_LATEST_STEPS: Final = expand("""
 select step from (
     select revision, lag(revision, 1, 0) over history as previous,
         committed_offset - lag(committed_offset, 1, 0) over history as step
     from (
         select partition, revision, committed_offset from offset_history
-        where (group_name, topic, epoch) = (?, ?, ?) and state not in ('deleted', 'unconfirmed')
+        where (group_name, topic, epoch) = (?, ?, ?) and @is_confirmed(state)
         order by revision desc
         limit 2000
     )
     window history as (partition by partition order by revision)
 )
 where step > 0 and revision = previous + 1
-"""
+""")
 
 
 def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject:

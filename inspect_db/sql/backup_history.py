@@ -9,6 +9,8 @@ from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import has_backup_history
+from inspect_db.sql.restores import describe_restores, list_restores
+from inspect_db.sql.scope import Scope
 
 #: Consecutive offsets show no gap where the end of a log is lost.
 _IS_END_DOUBTFUL: Final = f"""
@@ -36,6 +38,7 @@ class HistorySummary:
     """How many ``records`` the ``used`` backups have added, and how many ``gaps`` remain.
 
     ``complete_since`` is a stored time, or ``None`` if damage leaves no proof for any span.
+    ``undone`` says what restores and rollbacks have taken out of the history since then.
     """
 
     used: int
@@ -44,9 +47,10 @@ class HistorySummary:
     unconfirmed: int
     gaps: int
     complete_since: str | None
+    undone: str | None
 
     def describe(self) -> str:
-        """Give the summary in two sentences."""
+        """Say what was added, and from when nothing is missing."""
         added = (
             f"Added {format_quantity(self.records, 'record')} of {INTERNAL_TOPIC} from "
             f"{format_quantity(self.used, 'backup')}."
@@ -55,7 +59,9 @@ class HistorySummary:
         if self.complete_since is None:
             return f"{added} The files do not prove that any part of the history is complete."
         earlier = "; the table history_gaps shows what is missing before" if self.gaps else ""
-        return f"{added} The history is complete since {self.complete_since[:19]}Z{earlier}."
+        undone = f" However, {self.undone}" if self.undone else ""
+        since = f"{self.complete_since[:19]}Z"
+        return f"{added} The history is complete since {since}{earlier}.{undone}"
 
 
 def summarize_history(connection: SqlConnection) -> HistorySummary | None:
@@ -72,4 +78,9 @@ def summarize_history(connection: SqlConnection) -> HistorySummary | None:
     elif not gaps:
         (since,) = connection.execute(_FIRST_RECORD).fetchone()
     used, left_out, records, unconfirmed = counts
-    return HistorySummary(used, left_out, records, unconfirmed, gaps, since)
+    # A recovery begins a new history, and so takes nothing out of this one.
+    restores = list_restores(connection, Scope(since=since)) if since else []
+    undone = [it._replace(archive=None) for it in restores if it.kind != "recovery"]
+    return HistorySummary(
+        used, left_out, records, unconfirmed, gaps, since, describe_restores(undone)
+    )

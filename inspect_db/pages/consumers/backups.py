@@ -1,7 +1,7 @@
 """Describe what ``build --history`` has added from backups, for the overview and for single rows.
 
-A record from a backup has a negative ``file_id``, and no page of its own. If it is *unconfirmed*, a
-restore may have abandoned it. So the pages mark it, and conclude nothing from it.
+A record from a backup has a negative ``file_id``, and no page of its own. Only databases of
+schema 13 can have *unconfirmed* ones, which a restore may have undone.
 """
 
 from __future__ import annotations

@@ -2,32 +2,46 @@
 
 import os
 import random
+import resource
 import shutil
 import sqlite3
 import tarfile
-from contextlib import closing
+import time
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 import inspect_db
 from cursus import layout
+from cursus.backup import restore_line
+from cursus.backup.replace import replacement
+from cursus.backup.series.folder import BEING_DELETED
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
-from cursus.cli.main import main as cursus_main
+from cursus.broker.machine import this_machine
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import records as consumer
 from cursus.formats.record import Record
 from cursus.formats.recovery.series_names import format_time
+from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.rows.snapshot_runs import compress_batch
 from inspect_db.cli.program import run
 from inspect_db.load import BuildError, BuildOptions
 from inspect_db.load.backup_history import reading
 from inspect_db.load.watch import watch
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.copies import open_and_check, open_backups
 from inspect_db.schema import schema_objects
+from inspect_db.sources import extract
 from inspect_db.sql.backup_history import summarize_history
 
 INTERNAL = layout.INTERNAL_TOPIC
-COMMITS = "select group_name, epoch, committed_offset, unconfirmed from offset_revisions"
+COMMITS = "select group_name, epoch, committed_offset from offset_revisions"
+BILLING = f"{COMMITS} where group_name = 'billing'"
 OUTCOMES = "select backup, outcome from history_backups"
 
 
@@ -37,10 +51,16 @@ class Site:
     def __init__(self, folder):
         self.folder, self.log_dir, self.series = folder, folder / "data", folder / "nightly"
         self.database = folder / "a.db"
+        #: How far the clock is ahead. The span of a restore begins with a whole second.
+        self.hours = 0
+
+    def read_clock(self):
+        return time.time_ns() + self.hours * 3600 * 10**9
 
     def act(self, *actions, compact=False):
         """An action is a group with its commits, or with `register` or `delete`."""
-        with BlockingRuntime.start(str(self.log_dir)) as runtime:
+        machine = replace(this_machine(), now_ns=self.read_clock)
+        with BlockingRuntime.start(str(self.log_dir), machine=machine) as runtime:
             storage = runtime.storage
             if "orders" not in storage.topics:
                 storage.create_topic("orders", {"partitions": 1})
@@ -56,6 +76,23 @@ class Site:
             for partition in range(storage.topics[INTERNAL].partitions if compact else 0):
                 storage.partition(INTERNAL, partition).roll()
                 storage.compact(INTERNAL, partition)
+
+    def act_later(self, *actions, compact=False):
+        self.hours += 1
+        self.act(*actions, compact=compact)
+        os.utime(max(self.log_dir.glob("orders/*.log")), ns=(self.read_clock(),) * 2)
+
+    def restore(self, source):
+        """Run `cursus replace`, and return its archive."""
+        self.hours += 1
+        archive = self.folder / f"archive-{self.hours}"
+        now = datetime.fromtimestamp(self.read_clock() / 1e9, UTC)
+        with (
+            patch.object(restore_line, "read_clock", return_value=now),
+            replacement(str(self.log_dir), str(source), str(archive)) as it,
+        ):
+            it.execute()
+        return archive
 
     def night(self, number):
         return self.series / format_time(1_800_000_000 + 86_400 * number)
@@ -84,8 +121,8 @@ class Site:
         return max((self.night(number) / INTERNAL).glob("*.log"), key=os.path.getsize)
 
 
-def commits(group, epoch, offsets, unconfirmed=0):
-    return [(group, epoch, offset, unconfirmed) for offset in offsets]
+def commits(group, epoch, offsets):
+    return [(group, epoch, offset) for offset in offsets]
 
 
 ALL_COMMITS = [
@@ -214,43 +251,27 @@ def test_the_present_state_is_that_of_the_directory_alone(site, capsys, is_damag
     assert ("complete since" in " ".join(capsys.readouterr().err.split())) is not is_damaged
 
 
-def test_a_missed_night_leaves_a_gap_and_unconfirmed_commits(site):
+def test_a_missed_night_leaves_a_gap_and_the_commits_before_it_count(site):
     shutil.rmtree(site.night(2))
-    (note,) = site.build().notes
-    assert f"no newer copy confirms 6 records from {site.night(1)}" in note
-    assert site.rows(f"{COMMITS} where group_name = 'billing'") == [
-        *commits("billing", 1, range(1, 6), unconfirmed=1),
-        *commits("billing", 1, range(10, 31)),
-    ]
-    assert site.rows("select previous_offset from offset_revisions where revision = 10") == [
-        (None,)
-    ]
-    assert site.rows("select commits from group_lives where group_name = 'billing'") == [(21,)]
-    assert site.rows("select sum(records), sum(unconfirmed) from history_gaps") == [(15, 6)]
-    assert site.rows("select * from history_gaps where records > 0 and unconfirmed > 0") == []
+    assert site.build().notes == ()
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 6), *range(10, 31)])
+    assert site.rows("select commits from group_lives where group_name = 'billing'") == [(26,)]
+    assert site.rows("select sum(records) from history_gaps") == [(15,)]
+    for table in ("history_gaps", "history_backups", "events"):
+        assert site.rows(f"select distinct unconfirmed from {table}") == [(0,)]
     ((gap_end,),) = site.rows("select max(not_after) from history_gaps")
     with closing(sqlite3.connect(site.database)) as connection:
         assert summarize_history(connection).complete_since[:19] > gap_end
     ((moment,),) = site.rows("select committed_at from snapshots where revision = 4")
     with inspect_db.open(site.database) as database:
         (row,) = database.query("offsets_at", moment=moment, group="billing").dicts()
-        notes = database.query("offset_losses", group="billing").notes
         assert not database.query("offsets_at", moment="2100-01-01", group="billing").notes
-        steps = database.query("forward_steps", group="billing", min_step=2).dicts()
-    assert (row["committed_offset"], row["backup"], row["unconfirmed"]) == (
-        4,
-        str(site.night(1)),
-        1,
-    )
-    assert any('group "billing" that no newer copy confirms' in note for note in notes)
-    assert not any("--history" in note for note in notes)
-    assert [(it["first_offset"], it["kind"]) for it in steps] == [(0, "several_commits")]
+    assert (row["committed_offset"], row["backup"]) == (4, str(site.night(1)))
 
 
 def test_a_gap_at_the_end_of_an_epoch_gives_no_bound_for_its_loss(tmp_path):
     site = Site(tmp_path)
-    # These groups never commit again, so their commits confirm the earlier ones of billing.
-    idle = [(f"idle-{it}", action) for it in range(12) for action in ("register", [1])]
+    idle = [(f"idle-{it}", action) for it in range(2) for action in ("register", [1])]
     site.act(("billing", "register"), ("billing", range(1, 11)), *idle)
     site.back_up(1)
     site.act(("billing", range(11, 31)), ("billing", "delete"), ("billing", "register"))
@@ -265,59 +286,85 @@ def test_a_gap_at_the_end_of_an_epoch_gives_no_bound_for_its_loss(tmp_path):
     assert told["idle-1"] == "()"
 
 
-def test_a_gap_is_apart_from_the_unconfirmed_commits_before_it(tmp_path):
-    site = Site(tmp_path)
-    site.act(("billing", "register"), ("billing", [1, 2, 3]))
-    site.back_up(1)
-    site.act(("billing", [4, 5, 6]), compact=True)
-    site.build()
-    first, third, sixth = (
-        it for (it,) in site.rows("select committed_at from snapshots where revision in (1, 3, 6)")
-    )
-    assert site.rows("select * from history_gaps") == [(first, sixth, 0, 3), (third, sixth, 2, 0)]
-
-
-def replace_with_night_3(site):
-    words = ["replace", "--log-dir", site.log_dir, "--with", site.night(3), "--execute"]
-    with pytest.raises(SystemExit, match="0"):
-        cursus_main([*map(str, words), "--archive", str(site.folder / "old")])
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("restore", [replace_with_night_3, lambda site: site.roll_back(3)])
-def test_commits_that_a_restore_has_abandoned_never_pass(site, restore):
-    site.act(("billing", [31, 32]))
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_undone_commits_are_left_out_and_the_summary_says_so(site, is_recorded):
+    site.act_later(("billing", [31, 32]))
     site.back_up(4)
-    restore(site)
-    billing = f"{COMMITS} where group_name = 'billing'"
+    site.restore(site.night(3)) if is_recorded else site.roll_back(3)
     kept = commits("billing", 1, range(1, 21))
     (warning,) = site.build().notes
     assert f"has left out {site.night(4)}" in warning
-    assert site.rows(billing) == kept
+    assert ("the restore at" in warning, "damaged" in warning) == (is_recorded, not is_recorded)
+    assert site.rows(BILLING) == kept
     # The log grows beyond the end of that backup.
-    site.act(("billing", range(41, 61)))
+    site.act_later(("billing", range(41, 61)))
     site.build()
     assert site.outcomes() == ["used", "used", "used", "diverged"]
-    assert site.rows(billing) == kept + commits("billing", 1, range(41, 61))
+    assert site.rows(BILLING) == kept + commits("billing", 1, range(41, 61))
+    with closing(sqlite3.connect(site.database)) as connection:
+        summary = summarize_history(connection).describe()
+    assert ("However, a restore has undone" if is_recorded else "because of a rollback") in summary
 
 
-def test_abandoned_commits_that_nothing_disproves_are_marked_and_prove_no_loss(site):
+def hide_undone_commits(site):
+    """Commit beyond them, and compact before a backup can have what would disprove them."""
+    site.act_later(("billing", range(81, 91)), compact=True)
+
+
+@pytest.mark.slow
+def test_only_a_recorded_restore_shows_undone_commits_within_a_gap(site):
     site.back_up(4)
-    site.act(("billing", [31, 32]), ("billing", "delete"), ("billing", "register"))
+    site.act_later(("billing", [31, 32]))
     site.back_up(5)
-    site.roll_back(4)
-    again = [("billing", "delete"), ("billing", "register")]
-    site.act(("billing", [41, 42, 43]), *again, *again, ("billing", [1]), compact=True)
-    site.build()
-    assert site.outcomes() == ["used"] * 5
-    assert site.rows(f"{COMMITS} where committed_offset > 30") == commits("billing", 1, [31, 32], 1)
-    assert site.rows(
-        "select epoch, unconfirmed from lifecycle_epochs where group_name = 'billing' and epoch > 1"
-    ) == [(2, 1), (3, 1), (5, 0)]
-    assert site.rows("select offset_before from offset_losses where offset_before > 30") == []
-    assert (
-        site.rows("select epoch from group_lives where epoch = 3 and group_name = 'billing'") == []
-    )
+    archive = site.restore(site.night(4))
+    hide_undone_commits(site)
+    site.build([site.series, archive])
+    assert site.outcomes() == ["diverged", *["used"] * 4, "diverged"]
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 31), 90])
+    (site.log_dir / layout.RESTORE_HISTORY).unlink()
+    site.build(update=True)
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 33), 90])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("night", "kept"), [(5, [31]), (6, [41])], ids=["undone", "later"])
+def test_no_commit_that_one_of_several_restores_has_undone_is_loaded(site, night, kept):
+    site.back_up(4)
+    site.act_later(("billing", [31]))
+    site.back_up(5)
+    site.act_later(("billing", [32]))
+    first = site.restore(site.night(4))
+    site.act_later(("billing", [41]))
+    site.back_up(6)
+    site.act_later(("billing", [42]))
+    site.back_up(7)
+    site.build(update=True)
+    second = site.restore(site.night(night))
+    hide_undone_commits(site)
+    # Somebody has started a broker on an archive, which therefore ends after every span.
+    old_host = Site(site.folder)
+    old_host.log_dir, old_host.hours = first, site.hours
+    old_host.act_later(("billing", [33]))
+    notes = site.build(paths := [site.series, first, second], update=True).notes
+    assert all("the restore at" in it for it in notes if "left out" in it)
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 31), *kept, 90])
+    updated = read_past(site)
+    site.build(paths, force=True)
+    assert updated == read_past(site)
+
+
+@pytest.mark.slow
+def test_a_backup_from_before_the_first_group_is_used_and_can_be_restored(tmp_path):
+    site = Site(tmp_path)
+    site.act()
+    site.back_up(1)
+    site.act_later(("billing", "register"), ("billing", [1]))
+    site.back_up(2)
+    assert (site.build().notes, site.outcomes()) == ((), ["used", "used"])
+    site.restore(site.night(1))
+    assert "the restore at" in site.build().notes[0]
+    assert site.outcomes() == ["used", "diverged"]
 
 
 @pytest.mark.slow
@@ -348,6 +395,79 @@ def test_a_backup_of_another_directory_is_left_out(site, tmp_path):
     assert f"left out {other.log_dir}" in warning
     assert "another directory, or from before a recovery" in warning
     assert site.rows(COMMITS) == ALL_COMMITS
+
+
+def edit_own_log(site, old, new):
+    """Replace the first ``old`` in the commits of the directory. ``None`` deletes that segment."""
+    log = next(
+        it for it in sorted(site.log_dir.glob(f"{INTERNAL}/*.log")) if old in it.read_bytes()
+    )
+    log.unlink() if new is None else log.write_bytes(log.read_bytes().replace(old, new, 1))
+
+
+def change_many_commits(site):
+    """Findings name only the first changed records of a segment."""
+    site.act(("billing", [30] * (MAX_FINDINGS + 5)))
+    shutil.rmtree(site.night(4))
+    site.back_up(4)
+    log = max(site.log_dir.glob(f"{INTERNAL}/*.log"), key=os.path.getsize)
+    log.write_bytes(log.read_bytes().replace(b'"offset":30}', b'"offset":20}'))
+
+
+def roll_back_and_go_on(site):
+    site.roll_back(3)
+    site.act(("billing", range(41, 61)))
+
+
+def start_anew(site):
+    shutil.rmtree(site.log_dir)
+    site.act(("billing", "register"), ("shipping", "register"), ("billing", range(1, 6)))
+
+
+def lose_partition(site):
+    for path in site.log_dir.glob(f"{INTERNAL}/partition_3*"):
+        path.unlink()
+
+
+ALL_USED = ["used"] * 4
+ACCIDENTS = {
+    "none": (lambda site: None, ALL_USED),
+    "bit in a registration": (lambda it: edit_own_log(it, b'_count":1', b'_count":0'), ALL_USED),
+    "bit in a commit": (lambda it: edit_own_log(it, b'"offset":20}', b'"offset":21}'), ALL_USED),
+    "bit in a key": (lambda it: edit_own_log(it, b'"offset":20}', b'"offsdt":20}'), ALL_USED),
+    "bit in an offset": (
+        lambda it: edit_own_log(it, b"sets\0\0\0\1\0", b"sets\0\0\0\1\1"),
+        ALL_USED,
+    ),
+    "many bits": (change_many_commits, ALL_USED),
+    "invalid frame": (lambda it: edit_own_log(it, b"CDM2", b"XXXX"), ALL_USED),
+    "lost first segment": (lambda it: edit_own_log(it, b"registration", None), ALL_USED),
+    "lost last segment": (lambda it: edit_own_log(it, b'"offset":30}', None), ALL_USED),
+    "lost partition": (lose_partition, ALL_USED),
+    "rollback": (roll_back_and_go_on, ["used", "used", "used", "diverged"]),
+    "another directory": (start_anew, ["unrelated"] * 4),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ACCIDENTS)
+def test_the_history_and_a_salvage_agree_on_which_backups_are_of_this_log(site, name):
+    accident, outcomes = ACCIDENTS[name]
+    site.back_up(4)
+    accident(site)
+    site.build()
+    paths = [str(site.night(it)) for it in range(1, 5)]
+    with (
+        open_and_check(str(site.log_dir)) as (evidence, plan),
+        open_backups(paths, evidence, plan) as backups,
+    ):
+        relations = [Comparison(evidence, plan, it).find_relation(INTERNAL) for it in backups]
+    meanings = {"same": "used", "diverged": "diverged", "other": "unrelated"}
+    assert site.outcomes() == [meanings[it] for it in relations] == outcomes
+    if outcomes == ALL_USED:
+        revisions = site.rows("select group_name, epoch, revision from offset_revisions")
+        assert len(revisions) == len(set(revisions))
+        assert set(revisions) >= set(ALL_COMMITS)  # whose revisions equal their offsets
 
 
 def change_digit(site, number):
@@ -382,14 +502,109 @@ def test_a_damaged_backup_is_named_and_left_out(site, damage, number):
     damage(site, number)
     assert str(site.night(number)) in site.build().notes[0]
     assert site.outcomes() == ["damaged" if it == number else "used" for it in (1, 2, 3)]
-    assert {row[:3] for row in site.rows(COMMITS)} <= {row[:3] for row in ALL_COMMITS}
+    assert set(site.rows(COMMITS)) <= set(ALL_COMMITS)
+
+
+def pack(backup, archive):
+    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
+        tar.add(backup, "monday", filter=lambda it: None if "index" in it.name else it)
+
+
+def test_each_backup_beside_a_series_is_read_or_named(site):
+    single = site.night(2).rename(site.series / "monday")
+    pack(site.night(3), archive := site.series / "tuesday.tar.gz")
+    site.night(3).rename(site.series / BEING_DELETED)
+    (unknown := site.series / "wednesday.7z").write_bytes(b"7z\xbc\xaf")
+    (site.series / "latest").symlink_to(site.night(1))
+    (site.series / "dangling").symlink_to(site.night(9))
+    (site.series / ".cursus-backup-1" / INTERNAL).mkdir(parents=True)
+    (site.series / "notes.txt").write_text("no backup")
+    (warning,) = site.build().notes
+    assert f"left out {unknown}" in warning
+    assert dict(site.rows(OUTCOMES)) == {
+        **{str(it): "used" for it in (site.night(1), single, archive)},
+        str(unknown): "unreadable",
+    }
+    assert site.rows(COMMITS) == ALL_COMMITS
+
+
+def test_a_running_log_directory_beside_its_series_is_no_backup(site):
+    with BlockingRuntime.start(str(site.log_dir)):
+        site.build(site.folder)
+    assert site.rows(OUTCOMES) == [(str(site.night(it)), "used") for it in (1, 2, 3)]
+
+
+@contextmanager
+def leave_open_files(count):
+    """Let this process open only so many more files."""
+    limits, taken = resource.getrlimit(resource.RLIMIT_NOFILE), []
+    highest = max(map(int, os.listdir("/proc/self/fd")))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + count + 1, limits[1]))
+    try:
+        with suppress(OSError):
+            while True:
+                taken.append(os.open(os.devnull, os.O_RDONLY))
+        for _ in range(count):
+            os.close(taken.pop())
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        for fd in taken:
+            os.close(fd)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_a_lack_of_open_files_fails_the_build_and_blames_no_backup(site, monkeypatch, is_packed):
+    if is_packed:
+        pack(site.night(2), site.series / "monday.tar.gz")
+        shutil.rmtree(site.night(2))
+    site.build()  # imports need files too
+    read = reading.BackupReader.read
+
+    def read_with_few_files(reader, backup):
+        with leave_open_files(count):
+            return read(reader, backup)
+
+    monkeypatch.setattr(reading.BackupReader, "read", read_with_few_files)
+    for count in range(20):  # noqa: B007
+        with suppress(BuildError):
+            assert site.build().notes == ()
+            break
+    assert 0 < count < 19
+    assert site.rows(COMMITS) == ALL_COMMITS
+
+
+def test_a_lack_of_temporary_space_fails_the_build(site, monkeypatch):
+    pack(site.night(2), site.series / "monday.tar.gz")
+    monkeypatch.setattr(extract, "RESERVE_BYTES", 4)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    with pytest.raises(BuildError, match=r"monday\.tar\.gz.*Set TMPDIR"):
+        site.build()
+    assert not site.database.exists()
+
+
+@pytest.mark.slow
+def test_more_backups_need_no_more_open_files(site, monkeypatch):
+    for night in range(4, 10):
+        site.act(("billing", [30 + night] * 2))
+        site.back_up(night)
+        site.act(compact=True)
+    counts, read = [], reading.BackupReader.read
+
+    def count_open_files(reader, backup):
+        counts.append(len(os.listdir("/proc/self/fd")))
+        return read(reader, backup)
+
+    monkeypatch.setattr(reading.BackupReader, "read", count_open_files)
+    assert site.build().notes == ()
+    assert max(counts[2:7]) == counts[2]
 
 
 def test_archives_and_earlier_series_serve_too_and_a_broken_archive_is_named(site, decoded):
     (archives := site.folder / "archives").mkdir()
     archive, broken = archives / "night.tar.gz", site.folder / "broken.tar.gz"
-    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
-        tar.add(site.night(3), "monday", filter=lambda it: None if "index" in it.name else it)
+    pack(site.night(3), archive)
     broken.write_bytes(archive.read_bytes()[:-200])
     shutil.rmtree(site.night(3))
     (earlier := site.series / f"series-{site.night(3).name}").mkdir()
@@ -487,6 +702,25 @@ def test_watch_takes_up_a_new_backup_and_warns_once(site):
         watch(str(site.log_dir), str(site.database), options, lines.append, wait)
     assert sum("has left out" in line for line in lines) == 1
     assert sum("The history is complete since" in line for line in lines) == 1
+
+
+@pytest.mark.slow
+def test_watch_agrees_with_a_build_after_a_restore(site):
+    site.act_later(("billing", [31]))
+    site.back_up(4)
+    lines, rounds = [], [lambda: site.restore(site.night(3)), lambda: hide_undone_commits(site)]
+    options = BuildOptions(0, history=(str(site.series),))
+
+    def wait():
+        rounds.pop(0)()
+
+    with pytest.raises(IndexError):
+        watch(str(site.log_dir), str(site.database), options, lines.append, wait)
+    assert sum("the restore at" in line for line in lines) == 1
+    watched = read_past(site)
+    site.build(force=True)
+    assert watched == read_past(site)
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 21), 90])
 
 
 def test_query_builds_with_history_but_adds_none_to_a_database(site, capsys):

@@ -1,4 +1,4 @@
-"""Thirty days of a broker with default settings and nightly backups, against a ledger.
+"""Thirty days of a broker with nightly backups, against a ledger.
 
 The engine rolls, compacts and deletes segments by its own timers, on a simulated clock. The ledger
 has what the application did. Each action has a second of its own, which identifies its record.
@@ -14,7 +14,7 @@ import subprocess
 import time
 from collections import Counter, defaultdict
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -50,6 +50,8 @@ TOPIC_OF = dict.fromkeys(("billing", "notify", "audit", "mail"), "rides") | {"se
 WORKING_HOURS = (3, 9, 15, 21)
 #: The private broker of a recovery has the real clock, so this is the simulated time of now.
 RECOVERY_AT = 28 * DAY + 23 * HOUR
+#: The commits of one group fill this in three days.
+BUSY_SEGMENT_BYTES = 3 * 2 * len(WORKING_HOURS) * 400
 
 
 def format_second(nanoseconds):
@@ -74,12 +76,23 @@ class Loss(NamedTuple):
     cause: str
 
 
+class Restore(NamedTuple):
+    """A restore, with the last entry that it has ``kept``, and those that it has ``undone``."""
+
+    at: str
+    source: str
+    archive: str
+    kept: Entry
+    undone: list
+
+
 @dataclass
 class Ledger:
     """What the application did. A restore takes the ledger back with the log directory."""
 
     entries: list = field(default_factory=list)
     losses: list = field(default_factory=list)
+    restores: list = field(default_factory=list)
 
     def find_last(self, group):
         return next((it for it in reversed(self.entries) if it.group == group), None)
@@ -264,11 +277,31 @@ class Month:
     def restore(self, day):
         self.stop()
         backup = self.list_backups(day)[-1]
-        self.tick()
-        with replacement(str(self.log_dir), str(backup), f"{self.root}/archive-{self.day}") as it:
+        at, archive, entries = self.tick(), f"{self.root}/archive-{self.day}", self.ledger.entries
+        with replacement(str(self.log_dir), str(backup), archive) as it:
             it.execute()
         self.tick()
         self.ledger = copying.deepcopy(self.ledgers[name_of(backup)])
+        kept = self.ledger.entries
+        self.ledger.restores.append(
+            Restore(at, str(backup), archive, kept[-1], entries[len(kept) :])
+        )
+        self.start()
+        return Path(archive)
+
+    def repair(self):
+        """Damage a ride and a commit that the last backup has, and put both back in place."""
+        self.stop()
+        for pattern in ("rides/partition_0_*.log", "__consumer_offsets/*.log"):
+            zero(max(self.log_dir.glob(pattern), key=os.path.getsize), 1, 1)
+        self.run("cursus repair --log-dir data --from backups --archive damaged --execute")
+        self.start()
+
+    def set_segment_size(self, size):
+        self.stop()
+        self.settings = replace(
+            self.settings, log=replace(self.settings.log, log_segment_bytes=size)
+        )
         self.start()
 
     def recover(self):
@@ -336,35 +369,37 @@ def stamp_files(*folders):
 
 # -- the checks of each database ---------------------------------------------------------------
 
-#: The records that each view shows: time, kind, group, epoch, revision, and whether it is marked.
+#: The records that each view shows: time, kind, group, epoch, and revision.
 WITHOUT_OFFSETS = {
-    "events": "select at, event, who, epoch, revision, unconfirmed from events "
+    "events": "select at, event, who, epoch, revision from events "
     "where part like '__consumer_offsets/%'",
-    "lifecycle_epochs": "select written_at, type, group_name, epoch, null, unconfirmed "
+    "lifecycle_epochs": "select written_at, type, group_name, epoch, null "
     f"from lifecycle_epochs union all select committed_at, '{COMMIT}', group_name, epoch, "
-    "revision, state = 'unconfirmed' from snapshots",
+    "revision from snapshots",
 }
 #: An update and a full build have the same rows here, apart from the IDs of files.
 COMPARED = (
     *("offset_history", "offset_revisions", "lifecycle_epochs", "events", "group_lives"),
     *("offset_losses", "committed_offsets", "consumer_records", "history_backups", "history_gaps"),
+    "restores",
 )
 
 
 class Report:
-    """A database, with the entries that it shows as ``confirmed`` and as ``marked``."""
+    """A database, with the entries that it has ``shown``, and those that are ``missing``."""
 
     def __init__(self, month, database, printed):
         self.month, self.database, self.printed = month, database, printed
         self.entries = set(month.ledger.entries)
         self.outcomes = dict(self.select("select backup, outcome from history_backups"))
-        shown = self.list_commits("offset_history") + self.list_lifecycle()
-        self.shown = Counter(it for it in shown if it[0])
-        self.confirmed = {entry for entry, is_marked in self.shown if not is_marked}
-        self.marked = {entry for entry, is_marked in self.shown if is_marked}
+        self.counts = Counter(
+            filter(None, self.list_commits("offset_history") + self.list_lifecycle())
+        )
+        self.shown = set(self.counts)
+        self.missing = self.entries - self.shown
         self.gaps = self.select(
             "select coalesce(substr(not_before, 1, 19), ''), substr(not_after, 1, 19), "
-            "records + unconfirmed from history_gaps"
+            "records from history_gaps"
         )
 
     def select(self, sql):
@@ -373,54 +408,68 @@ class Report:
     def list_commits(self, view):
         offsets = defaultdict(tuple)
         for *record, offset in self.select(
-            "select committed_at, group_name, epoch, revision, unconfirmed, committed_offset "
+            "select committed_at, group_name, epoch, revision, committed_offset "
             f"from {view} order by partition"
         ):
             offsets[tuple(record)] += (offset,)  # a second row would make it too long
         return [
-            (self.month.identify(at, COMMIT, group, epoch, revision, each), is_marked)
-            for (at, group, epoch, revision, is_marked), each in offsets.items()
+            self.month.identify(at, COMMIT, group, epoch, revision, each)
+            for (at, group, epoch, revision), each in offsets.items()
         ]
 
     def list_lifecycle(self):
-        sql = "select written_at, type, group_name, epoch, unconfirmed from lifecycle_epochs"
-        return [(self.month.identify(*row), is_marked) for *row, is_marked in self.select(sql)]
+        sql = "select written_at, type, group_name, epoch from lifecycle_epochs"
+        return [self.month.identify(*row) for row in self.select(sql)]
 
     def find_days(self, outcome):
         return sorted(self.month.day_of(it) for it, its in self.outcomes.items() if its == outcome)
 
     def check(self):
-        self.check_records()
+        assert self.shown - self.entries == set(), "invented or undone"
         self.check_other_views()
         self.check_backups()
         self.check_gaps()
         self.check_losses()
 
-    def check_records(self):
-        """No record is invented or shown twice, and an abandoned one is at least marked."""
-        ever_made = self.entries.union(*(it.entries for it in self.month.ledgers.values()))
-        assert self.confirmed - self.entries == set()
-        assert self.marked - ever_made == set()
-        assert self.shown.total() == len(self.confirmed | self.marked)
+    def check_restores(self):
+        """Each restore has its row, and its span has a note instead of the undone entries."""
+        restores = self.month.ledger.restores
+        found = self.select(
+            "select substr(restored_at, 1, 19), source, archive, substr(went_back_to, 1, 19) "
+            "from restores where went_back_to is not null order by position"
+        )
+        assert [row[:3] for row in found] == [it[:3] for it in restores]
+        recoveries = self.select("select count(*) from restores where went_back_to is null")
+        assert recoveries == [(bool(self.month.before_recovery),)]
+        with inspect_db.open(self.database) as database:
+            for restore, (*_, went_back_to) in zip(restores, found, strict=True):
+                assert restore.kept.at < went_back_to <= restore.undone[0].at
+                assert self.shown.isdisjoint(restore.undone)
+                inside = [restore.undone[0], restore.undone[-1]]
+                later = [it for it in self.month.ledger.entries if it.at > restore.at]
+                for entry in (restore.kept, *inside, *later[:1]):
+                    notes = database.query("offsets_at", moment=f"{entry.at}Z").notes
+                    assert (restore.archive in str(notes)) == (entry in inside), (entry, notes)
 
     def check_other_views(self):
         identify = self.month.identify
-        commits = Counter(it for it in self.list_commits("offset_revisions") if it[0])
-        assert commits == Counter(it for it in self.shown if it[0].kind == COMMIT)
-        expected = Counter((it._replace(offsets=()), is_marked) for it, is_marked in self.shown)
+        commits = Counter(filter(None, self.list_commits("offset_revisions")))
+        assert commits == Counter(it for it in self.shown if it.kind == COMMIT)
+        expected = Counter(it._replace(offsets=()) for it in self.shown)
         for view, sql in WITHOUT_OFFSETS.items():
-            found = ((identify(*row), is_marked) for *row, is_marked in self.select(sql))
-            assert Counter(it for it in found if it[0]) == expected, view
+            assert (
+                Counter(filter(None, (identify(*row) for row in self.select(sql)))) == expected
+            ), view
 
-        offsets = {(it.group, it.epoch, it.revision): it.offsets for it in self.confirmed}
+        offsets = {(it.group, it.epoch, it.revision): it.offsets for it in self.shown}
         for group, epoch, revision, partition, offset in self.select(
             "select group_name, epoch, previous_revision, partition, previous_offset "
-            "from offset_revisions where not unconfirmed and previous_revision is not null"
+            "from offset_revisions where previous_revision is not null"
         ):
             assert offset == offsets[group, epoch, revision][partition]
 
-        counts = Counter((it.group, it.epoch) for it in self.confirmed if it.kind == COMMIT)
-        registered = {(it.group, it.epoch) for it in self.confirmed if it.kind == REGISTRATION}
+        counts = Counter((it.group, it.epoch) for it in self.shown if it.kind == COMMIT)
+        registered = {(it.group, it.epoch) for it in self.shown if it.kind == REGISTRATION}
         lives = self.select("select group_name, epoch, commits, began is not null from group_lives")
         lives = [it for it in lives if it[0] in TOPIC_OF]
         assert {(group, epoch): count for group, epoch, count, _ in lives if count} == counts
@@ -429,25 +478,30 @@ class Report:
     def check_backups(self):
         """Each backup of this history is used, and all its records are there."""
         for backup, outcome in self.outcomes.items():
-            if name_of(backup) in self.month.before_recovery:
+            if name_of(backup) not in self.month.ledgers:  # the archive of a restore
+                assert outcome == "diverged", backup
+            elif name_of(backup) in self.month.before_recovery:
                 assert outcome == "unrelated", backup
             elif self.entries.issuperset(self.month.ledgers[name_of(backup)].entries):
                 assert outcome == "used", backup
             else:
-                assert outcome in {"used", "diverged"}, backup
+                assert outcome == "diverged", backup
             if outcome == "used":
                 records = set(filter(None, read_backup(self.month, backup)))
                 assert records
-                assert records - self.confirmed - self.marked == set(), backup
-        for outcome in set(self.outcomes.values()) - {"used"}:
-            names = [it for it, its in self.outcomes.items() if its == outcome]
+                assert records - self.shown == set(), backup
+        reasons = self.select("select reason, backup from history_backups where reason is not null")
+        for reason in dict(reasons):
+            names = [it for its, it in reasons if its == reason]
             names.sort(key=lambda path: path.rpartition("/")[2])
             warnings = re.findall("has left out (.*?) The reason", self.printed)
             assert any(names[0] in it and names[-1] in it for it in warnings), self.printed
 
     def check_gaps(self):
         (since,) = re.findall(r"The history is complete since (\S+)Z", self.printed)
-        missing = self.entries - self.confirmed
+        missing = self.missing
+        is_in_span = any(it.at >= since for it in self.month.ledger.restores)
+        assert ("However, a restore has undone" in self.printed) == is_in_span
         assert {it for it in missing if it.at >= since} == set()
         assert {it for it in missing if not any(a <= it.at < b for a, b, _ in self.gaps)} == set()
         assert sum(count for _, _, count in self.gaps) == len(missing)
@@ -471,7 +525,7 @@ class Report:
             assert offset is None or (group, partition, epoch, offset, at) in commits
         found = {(*row[:6], row[-1]) for row in losses}
         for last, deletion, registration, cause in self.month.ledger.losses:
-            if self.confirmed.issuperset((last, deletion, registration)):
+            if self.shown.issuperset((last, deletion, registration)):
                 for partition, offset in enumerate(last.offsets):
                     before = last.group, partition, last.epoch, offset, last.at
                     assert (*before, registration.epoch, cause) in found
@@ -492,7 +546,7 @@ class Inspector:
     def __init__(self, month, capsys):
         self.month, self.capsys, self.updates = month, capsys, 0
 
-    def build(self, *history):
+    def build(self, *history, hides_rollback=False):
         month, history = self.month, history or (self.month.series,)
         month.stop()
         before, as_of = stamp_files(month.log_dir, month.series), month.tick() + "Z"
@@ -511,8 +565,12 @@ class Inspector:
         month.start()
 
         backups = [it for it in month.list_backups() if any(map(it.is_relative_to, history))]
-        assert set(report.outcomes) == set(map(str, backups))
-        report.check()
+        archives = [it for it in history if not it.is_relative_to(month.series)]
+        assert set(report.outcomes) == set(map(str, backups + archives))
+        assert set(report.counts.values()) == {1}
+        report.check_restores()
+        if not hides_rollback:
+            report.check()
         updated = Report(month, running, "")
         for view in COMPARED:
             assert updated.read_rows(view) == report.read_rows(view), view
@@ -548,7 +606,7 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     assert inspector.build().select("select sum(records) from history_backups") == [(0,)]
     month.live_until(10)
     report = inspector.build()
-    assert (report.confirmed, report.gaps) == (report.entries, [])
+    assert (report.missing, report.gaps) == (set(), [])
     assert set(report.list_losses()) == early_losses
     assert report.select("select count(*) from lifecycle_epochs where backup is not null") == [(5,)]
 
@@ -559,8 +617,7 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     snapshot = month.copy_volume()
     month.live_until(17)
     report = inspector.build()
-    assert report.marked
-    assert report.entries - report.confirmed - report.marked
+    assert report.missing
 
     # A rollback of the volume abandons day 17, which the backup of the next night has.
     month.reset("audit")
@@ -581,34 +638,54 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     month.begin_new_series()
     month.work_all_day()
 
+    # From now on, commits fill a segment in three days, so compaction can come before a backup.
     # The group gets the abandoned epochs again, and compaction removes what contradicts them.
+    month.set_segment_size(BUSY_SEGMENT_BYTES)
     for day in (22, 23):
         month.live_until(day)
         month.reset("audit")
+
+    # A repair undoes nothing. A restore of the newest backup leaves no backup that has diverged.
+    month.live_until(24, at_night=True)
+    month.repair()
+    month.work_all_day()
+    month.live_until(25)
+    archive = month.restore(25)
+    month.work()
     month.live_until(28)
-    report = inspector.build()
+    report = inspector.build(month.series, archive)
+    shown_before_recovery = report.shown
+    assert report.outcomes.pop(str(archive)) == "diverged"
     assert report.find_days("diverged") == [18, 19]
-    assert report.marked <= report.entries
     assert set(report.list_losses()) >= early_losses | {
         ("audit", it, "group_deleted") for it in (5, 7)
     }
+    busy_since = format_second(month.day_zero + 20 * DAY)
+    assert sum(began > busy_since for began, _, _ in report.gaps) >= 2
 
-    # Without the backups from after the rollback or the restore, nothing disproves those records.
+    # Without the later backups, nothing disproves those records. Only the restore is on record.
     backups = month.list_backups()
-    for day, diverged in ((18, []), (19, [18])):
-        report = inspector.build(*backups[: backups.index(month.list_backups(day)[0]) + 1])
-        assert report.find_days("diverged") == diverged
-        abandoned = report.marked - report.entries
-        assert {it.kind for it in abandoned} == {COMMIT, REGISTRATION, TOMBSTONE}
-        assert "no newer copy confirms" in report.printed
+    report = inspector.build(*backups[: backups.index(month.list_backups(19)[0]) + 1])
+    assert report.find_days("diverged") == [18, 19]
+    before_rollback = backups[: backups.index(month.list_backups(18)[0]) + 1]
+    report = inspector.build(*before_rollback, hides_rollback=True)
+    assert report.find_days("diverged") == []
+    abandoned = set(month.ledgers[name_of(before_rollback[-1])].entries) - report.entries
+    assert report.shown - report.entries == abandoned
 
+    month.set_segment_size(LogSettings().log_segment_bytes)
     month.recover()
-    assert inspector.build().find_days("used") == []
+    report = inspector.build()
+    assert report.find_days("used") == []
+    assert "another directory" not in report.printed
+    month.run(re.search("earlier history, run `(.*?)`", report.printed)[1])
+    earlier = Report(month, month.root / "before.db", "")
+    assert earlier.shown == shown_before_recovery
     month.begin_new_series()
     month.live_until(30)
     report = inspector.build()
     assert report.find_days("used") == [28, 28, 29, 30]
-    assert (report.confirmed, report.gaps) == (report.entries, [])
+    assert (report.missing, report.gaps) == (set(), [])
 
     assert month.upkeep["retention", "removed"]
     assert inspector.updates == 8, "only the first build and that of a recovery read everything"

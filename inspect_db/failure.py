@@ -20,3 +20,7 @@ class Failure(Exception):
         """Explain why a log directory cannot be examined. Suggest another directory if possible."""
         hint = f" to {error.target}; pass that directory instead" if error.target else ""
         return cls(f"{error}{hint}")
+
+
+class MachineFailure(Failure):
+    """The input is not at fault: this machine lacks the memory or the temporary space for it."""

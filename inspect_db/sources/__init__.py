@@ -38,7 +38,7 @@ from cursus.console.name_lists import join_first
 from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
-from inspect_db.failure import Failure
+from inspect_db.failure import Failure, MachineFailure
 from inspect_db.sources import folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
@@ -275,7 +275,8 @@ def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
     try:
         root = os.path.join(stack.enter_context(extract.private_folder()), "unpacked")
     except OSError as error:
-        raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
+        message = f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR"
+        raise MachineFailure(message) from None
     archive_format = str(_detect_type(location))
     try:
         unpacked = archives.unpack(location.path, location.name, archive_format, root)

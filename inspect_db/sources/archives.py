@@ -31,7 +31,7 @@ from cursus.console.progress import stage, tick
 from cursus.evidence.fs import decompress
 from cursus.evidence.fs.decompress import OPENERS
 from cursus.evidence.fs.files import open_preserving_atime
-from inspect_db.failure import Failure
+from inspect_db.failure import Failure, MachineFailure
 from inspect_db.sources import extract
 from inspect_db.sources.extract import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 from inspect_db.sources.file_types import is_tar_header
@@ -78,6 +78,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
 
     ``name`` is its name in messages, ``form`` its format, and ``root`` the directory to create.
     """
+    failure = Failure
     try:
         archive_mtime = os.stat(path).st_mtime_ns
         if form == "zip":
@@ -98,6 +99,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
     except EOFError:
         reason = f"{_TRUNCATED}. {_IF_SPLIT}"
     except MemoryError:
+        failure = MachineFailure
         reason = "needs more memory than there is to decompress it. Unpack it on another machine"
     except NotImplementedError as error:
         reason = f"uses a feature that cannot be read here ({error}). Unpack it first"
@@ -107,15 +109,19 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
         if error.errno is None:
             reason = f"is damaged or incomplete ({error}). {_ASK_AGAIN}"
         elif error.errno in {errno.ENOSPC, errno.EDQUOT}:
-            reason = extract.NO_SPACE
+            failure = MachineFailure
+            reason = (
+                "does not fit into the temporary directory. Set TMPDIR to a place with more space"
+            )
         elif error.errno == errno.EEXIST:  # members with the same name never cause this
+            failure = MachineFailure
             reason = (
                 "has names that the temporary directory cannot tell apart, such as Orders and "
                 "orders. Set TMPDIR to a case-sensitive volume"
             )
         else:
             reason = f"cannot be unpacked: {error.strerror}"
-    raise Failure(f"{name} {reason}")
+    raise failure(f"{name} {reason}")
 
 
 def _show_progress(file: IO[bytes]) -> AbstractContextManager[None]:

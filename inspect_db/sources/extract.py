@@ -10,6 +10,7 @@ link.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shutil
@@ -266,7 +267,7 @@ class _TreeWriter:
         if self._bytes_since_check >= RESERVE_BYTES // 4:
             self._bytes_since_check = 0
             if shutil.disk_usage(self.root).free < RESERVE_BYTES:
-                raise Refused(NO_SPACE)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def finish(self) -> None:
         """Create the symbolic links that stay inside ``root``, and set the remaining attributes."""
@@ -298,9 +299,6 @@ class _TreeWriter:
             for path in resolved
             if os.path.commonpath([self.root, resolved[path]]) != self.root
         ]
-
-
-NO_SPACE: Final = "does not fit into the temporary directory. Set TMPDIR to a place with more space"
 
 
 def _safe_relative_path(name: str) -> str:

@@ -7,7 +7,7 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
-from inspect_db.schema import SqlConnection
+from inspect_db.schema import SqlConnection, expand
 from inspect_db.schema.coverage import has_backup_history
 from inspect_db.sql.restores import describe_restores, list_restores
 from inspect_db.sql.scope import Scope
@@ -24,13 +24,13 @@ select count(*), count(not_after),
     strftime('%Y-%m-%dT%H:%M:%S.000000000Z', substr(max(not_after), 1, 19), '+1 second')
 from history_gaps
 """
-_FIRST_RECORD: Final = """
+_FIRST_RECORD: Final = expand("""
 select min(at) from (
-    select min(written_at) as at from lifecycle_records where state <> 'deleted'
+    select min(written_at) as at from lifecycle_records where @is_in_history(state)
     union all
     select min(first_committed_at) from snapshot_runs
 )
-"""
+""")
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,9 +33,7 @@ EXEMPT = {
 # TO BE EMPTIED, AND THEN DELETED: these files do not use the macros yet.
 NOT_YET_CONVERTED = {
     "compat/queries.sql",
-    "load/publish/history.py",
     "pages/consumers/offset_history.py",
-    "sql/backup_history.py",
     "sql/commit_history.py",
     "sql/single_query_notes.py",
     "sql/table_limits.py",

@@ -28,6 +28,7 @@ from cursus.backup.copy_files import BackupError
 from cursus.backup.series.retention import Limits
 from cursus.backup.series.status import RECORD_NAME, RunRecord
 from cursus.formats.recovery.series_names import (
+    BEING_DELETED,
     OLD_SERIES_PREFIX,
     Grade,
     Member,
@@ -42,7 +43,6 @@ from cursus.replay.offset_gaps import OffsetGap
 from cursus.storage.disk.durable import Durable, discard
 from cursus.storage.errors import reason
 
-BEING_DELETED: Final = "being-deleted"
 SETTINGS_NAME: Final = "broker-settings.yaml"
 _MAX_STATE_BYTES: Final = 1 << 26
 #: The files have no secret, and the broker must read the record even if root owns the folder.

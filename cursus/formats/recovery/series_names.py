@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 STATE_NAME: Final = "series.json"
 OLD_SERIES_PREFIX: Final = "series-"
+BEING_DELETED: Final = "being-deleted"
 _NAME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d{6}Z)(?:\.(suspect|unchecked|damaged))?", re.ASCII)
 
 

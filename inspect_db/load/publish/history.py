@@ -16,6 +16,7 @@ from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.database import read_only_uri
 from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
+from inspect_db.schema import expand
 from inspect_db.schema.coverage import has_backup_history, missing_evidence_message
 from inspect_db.sql.lexer import quote_name
 
@@ -87,14 +88,15 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
     for table, columns in identities.items():
         is_same = " and ".join(f"n.{name} is o.{name}" for name in (*shared_columns, *columns))
         is_absent = " and ".join(
-            f"not exists (select 1 from {it}.{table} as n where {is_same} and n.state <> 'deleted')"
+            f"not exists (select 1 from {it}.{table} as n "
+            f"where {is_same} and @is_in_history(n.state))"
             for it in ("new", *others)
             if _has_history(connection, it)
         )
-        sql = (
+        sql = expand(
             f"with tails (file_id, position) as materialized ({tails}) "
             f"select total((select count(*) from main.{table} as o where o.file_id = t.file_id "
-            "and o.position >= t.position and o.state not in ('deleted', 'unconfirmed') "
+            "and o.position >= t.position and @is_confirmed(o.state) "
             f"and {is_absent or 'true'})) from tails as t"
         )
         counts.append(int(connection.execute(sql).get) if _has_history(connection, "main") else 0)

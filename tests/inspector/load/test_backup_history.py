@@ -19,14 +19,13 @@ import inspect_db
 from cursus import layout
 from cursus.backup import restore_line
 from cursus.backup.replace import replacement
-from cursus.backup.series.folder import BEING_DELETED
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import records as consumer
 from cursus.formats.record import Record
-from cursus.formats.recovery.series_names import format_time
+from cursus.formats.recovery.series_names import BEING_DELETED, format_time
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.rows.snapshot_runs import compress_batch
 from inspect_db.cli.program import run
@@ -304,7 +303,7 @@ def test_undone_commits_are_left_out_and_the_summary_says_so(site, is_recorded):
     assert site.rows(BILLING) == kept + commits("billing", 1, range(41, 61))
     with closing(sqlite3.connect(site.database)) as connection:
         summary = summarize_history(connection).describe()
-    assert ("However, a restore has undone" if is_recorded else "because of a rollback") in summary
+    assert ("However, a restore has undone" if is_recorded else "rolled back") in summary
 
 
 def hide_undone_commits(site):

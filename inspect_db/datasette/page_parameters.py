@@ -15,7 +15,7 @@ _PARAMETERS: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(_LISTS, ("q", "only", "sort", "page")),
     "aggregate": ("as", *_RECORDS),
     "compare": ("only", "page"),
-    "group": ("axis",),
+    "group": ("axis", "since", "until"),
     "partition": ("page",),
     "record": ("item", "offset"),
     "records": ("offset", "key", "transaction", "order", "as", *_RECORDS),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from inspect_db.pages.pagination import ParameterError
@@ -11,6 +12,7 @@ from inspect_db.sql.catalogue import QueryError, end_of_period, parse_time_param
 
 _NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
 _DAY: Final = 86_400
+_RECENT: Final = {"Last day": timedelta(days=1), "Last hour": timedelta(hours=1)}
 #: The possible widths of a bar, and distances between the ticks of an axis.
 ROUND_SECONDS: Final = (
     *(unit * count for unit in (1, 60) for count in (1, 2, 5, 10, 15, 30)),
@@ -24,6 +26,10 @@ class TimeSpan(NamedTuple):
 
     since: str | None = None
     until: str | None = None
+
+    def contains(self, time: str | None) -> bool:
+        """Is a stored time in the span? An unknown one is only in that of all times."""
+        return (self.since or time) <= time <= (self.until or time) if time else not any(self)
 
 
 ALL_TIMES: Final = TimeSpan()
@@ -41,6 +47,14 @@ def parse_time_span(parameters: Mapping[str, str]) -> TimeSpan:
     if since and until and since > until:
         raise ParameterError("since must not be later than until")
     return TimeSpan(since, until)
+
+
+def list_recent_spans(last_time: str | None) -> dict[str, str]:
+    """Return the ``since`` of the last day and hour of a chart that ends at a stored time."""
+    if not last_time:
+        return {}
+    end = datetime.fromisoformat(last_time[:19])
+    return {title: f"{end - length:%Y-%m-%d %H:%M:%S}" for title, length in _RECENT.items()}
 
 
 def assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:

@@ -19,7 +19,8 @@ from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from inspect_db.pages import JsonObject
-from inspect_db.sql.commit_history import Commit, History
+from inspect_db.pages.time_span import TimeSpan
+from inspect_db.sql.commit_history import Commit, History, parse_seconds
 from inspect_db.sql.commit_pace import COMMIT_INTERVAL, Period
 
 #: The search for a pause covers one of this many gaps of the sample, and at least a few.
@@ -34,12 +35,33 @@ class Stretch:
     """The commits of a history that a chart shows.
 
     If it ``holds``, the offset of ``last`` is known to apply up to the end of the chart.
+    Otherwise, it applies until its epoch ``ended``, if that time is known.
     """
 
     history: History
     first: Commit
     last: Commit
     holds: bool
+    ended: float = 0
+
+    @classmethod
+    def cut(
+        cls, history: History, span: TimeSpan, *, is_current: bool, ended: float = 0
+    ) -> Stretch | None:
+        """Find the commits whose offsets are known to have applied during ``span``."""
+        since, until = span
+        earlier, first = history.bisect(lambda it: since is None or it.stored_time >= since)
+        last, later = history.bisect(lambda it: until is not None and it.stored_time > until)
+
+        def holds(commit: Commit, following: Commit | None, time: str | None) -> bool:
+            if following:
+                return following.revision == commit.revision + 1
+            return is_current or ended > (parse_seconds(time) or ended)
+
+        first = earlier if earlier and holds(earlier, first, since) else first
+        if first is None or last is None or first.revision > last.revision:
+            return None
+        return cls(history, first, last, holds(last, later, until), 0 if later else ended)
 
 
 class _Point(NamedTuple):
@@ -56,7 +78,7 @@ class _Lead:
         for line, (stretch, commits) in enumerate(zip(stretches, samples, strict=True)):
             changes += [(commit.time, line, commit.offset) for commit in commits]
             if not stretch.holds:
-                changes.append((max(commit.time for commit in commits), line, 0))
+                changes.append((max(stretch.ended, *(it.time for it in commits)), line, 0))
         self._times: list[float] = []
         self._offsets = [0]
         current = [0] * len(stretches)
@@ -92,6 +114,12 @@ def measure_behind_leader(
         points = list(_iter_points(searched, stride, lead, period, slot))
         if stretch.holds:
             points += _follow_pause(stretch.last, period, lead, slot)
+        elif stretch.ended:
+            # The leader can end a moment earlier, as when the topic is deleted. So stop at the
+            # last commit of any group.
+            commits_before = (it.last.time for it in stretches if it.first.time < stretch.ended)
+            end = min(stretch.ended - _MOMENT, max(commits_before, default=0))
+            points += _follow_pause(stretch.last, Period(period.start, end), lead, slot)
         results.append([_describe(point) for point in _keep_extremes(points, slot)])
     return results
 

@@ -52,7 +52,7 @@ def _choose_seconds(line: JsonObject, stretch: Stretch, max_pauses: int) -> Iter
         peak = max(line["behind"], key=lambda point: point["offsets"])["at"]
         before, after = stretch.history.bisect(lambda commit: commit.stored_time > peak)
         pauses += [Period(before.time, after.time)] if before and after else []
-    yield from (int(times[0]), int(times[-1]))
+    yield from (int(times[0]), int(times[-1]), int(stretch.ended) - 1)
     for pause in pauses:
         yield from (int(pause.start), int(pause.end) - 1, int(pause.end))
 
@@ -63,5 +63,6 @@ def _measure(stretch: Stretch, log: LogEnd, second: int) -> int | None:
     commit, following = stretch.history.bisect(lambda it: it.time >= second + 1)
     if not (commit and commit.has_offset and commit.offset <= end):
         return None
-    applies = following.revision == commit.revision + 1 if following else stretch.holds
+    holds = stretch.holds or second + 1 <= stretch.ended
+    applies = following.revision == commit.revision + 1 if following else holds
     return end - commit.offset if applies else None

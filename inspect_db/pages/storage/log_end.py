@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject
 from inspect_db.pages.storage.behind_leader import format_seconds
+from inspect_db.pages.storage.undone_spans import subtract_undone
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.last_event import read_plausible_period
@@ -153,18 +154,19 @@ class LogEnd:
         level = self._levels.get(second)
         return level.offset if level and not self._is_repeated(second, second) else None
 
-    def describe(self) -> JsonObject:
+    def describe(self, restores: Sequence[JsonObject]) -> JsonObject:
         """Return the line, its silences, and the periods that the clock repeated."""
         return {
             "points": [{"at": format_seconds(it), "offset": self.get(it)} for it in self.grid],
-            "silences": [_describe_period(it) for it in self._find_silences()],
+            "silences": [_describe_period(it) for it in self._find_silences(restores)],
             "repeated": [_describe_period(it) for it in self.repeated],
         }
 
-    def _find_silences(self) -> list[Period]:
+    def _find_silences(self, restores: Sequence[JsonObject]) -> list[Period]:
         """Return the pauses between appends that are wide enough to see, and not the usual ones."""
         levels = {self._levels[it] for it in self.grid if self.get(it) is not None}
         pauses = [Period(it.since, self.grid[-1] if it.until == inf else it.until) for it in levels]
+        pauses = [part for pause in pauses for part in subtract_undone(pause, restores)]
         least = max((self.grid[-1] - self.grid[0]) / _MAX_STEPS, _MIN_SILENCE_SECONDS)
         return [it for it in select_unusual(pauses, _MAX_SILENCES) if it.seconds >= least]
 

@@ -2,7 +2,8 @@
 
 Over weeks, a pause of some hours is only a kink in a line. An *outage* is such a pause between two
 consecutive commits. It must be much longer than the group's other pauses, and records must have
-waited in its middle, because a group that has read everything has no reason to commit.
+waited in its middle, because a group that has read everything has no reason to commit. The
+time that a restore has undone is no part of a pause.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from inspect_db.pages import JsonObject
-from inspect_db.pages.storage.behind_leader import Stretch
+from inspect_db.pages.storage.behind_leader import Stretch, format_seconds
 from inspect_db.pages.storage.log_end import LogEnd, select_unusual
+from inspect_db.pages.storage.undone_spans import measure_pause, subtract_undone
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 
@@ -31,29 +33,35 @@ class _Pause(NamedTuple):
     period: Period
     line: JsonObject
     before: JsonObject
-    after: JsonObject
 
 
 def add_outages(
-    lines: Sequence[tuple[JsonObject, Stretch]], log: LogEnd | None, chart: Period
+    lines: Sequence[tuple[JsonObject, Stretch]],
+    log: LogEnd | None,
+    chart: Period,
+    restores: Sequence[JsonObject],
 ) -> None:
     """Fill the ``outages`` of each line, the longest first."""
     least = max(chart.seconds * _MIN_SHARE, _MIN_SECONDS)
-    pauses = [it for line, _ in lines for it in _find_pauses(line) if it.period.seconds >= least]
+    found = (pause for line, _ in lines for pause in _find_pauses(line, restores))
+    pauses = [pause for pause in found if pause.period.seconds >= least]
     for pause in sorted(pauses, key=lambda it: -it.period.seconds)[:_MAX_EXAMINED]:
         if _had_waiting_records(pause, [stretch for _, stretch in lines], log):
-            pause.line["outages"].append({"since": pause.before["at"], "until": pause.after["at"]})
+            since, until = map(format_seconds, pause.period)
+            pause.line["outages"].append({"since": since, "until": until})
 
 
-def _find_pauses(line: JsonObject) -> Iterator[_Pause]:
-    periods, known = [], {}
+def _find_pauses(line: JsonObject, restores: Sequence[JsonObject]) -> Iterator[_Pause]:
+    periods: list[Period] = []
+    known: dict[Period, _Pause] = {}
     for before, after in pairwise(line["points"]):
-        start, end = (parse_seconds(it["at"]) or 0 for it in (before, after))
-        # Of the commits between two points of a sample, only the mean pause is known.
-        commits = max(after["revision"] - before["revision"], 1)
-        periods.append(period := Period(start, start + (end - start) / commits))
+        whole = Period(*(parse_seconds(it["at"]) or 0 for it in (before, after)))
         if after["between"] == "nothing":
-            known[period] = _Pause(period, line, before, after)
+            periods += (parts := subtract_undone(whole, restores))
+            known.update((part, _Pause(part, line, before)) for part in parts)
+        else:  # of the commits between two points of a sample, only the mean pause is known
+            mean = measure_pause(whole, restores) / max(after["revision"] - before["revision"], 1)
+            periods.append(Period(whole.start, whole.start + mean))
     if len(periods) > _MAX_PER_LINE:  # otherwise, nothing shows what is usual
         yield from (known[it] for it in select_unusual(periods, _MAX_PER_LINE) if it in known)
 

@@ -1,4 +1,4 @@
-"""The pages of a database that ``--history`` has added commits to, some of them unconfirmed."""
+"""The pages of a database that ``--history`` has added commits to."""
 
 import html
 import re
@@ -21,6 +21,7 @@ from inspect_db.sql.commit_history import History
 HOUR = 3600
 OFFSETS = "__consumer_offsets"
 HOME = "/-/cursus/all"
+OLD = "/-/cursus/old"
 
 
 class Shop(TimedStore):
@@ -48,7 +49,7 @@ def folder(tmp_path_factory):
     """A store with these hours, in which `shipping` makes no commit from 9 to 14:
 
     1 to 20    in the backup `first`, with the first epoch of the group `trial`
-    21 to 29   only in the backup `<second>`, so they are unconfirmed
+    21 to 29   only in the backup `<second>`; `old.db` has them as unconfirmed, like 0.27.0
     30 to 32   in no backup
     33 to 36   in the log directory
     """
@@ -84,12 +85,17 @@ def folder(tmp_path_factory):
     backups = [folder / name for name in ("first", "<second>", "other")]
     inspect_db.build(shop.log_dir, folder / "all.db", history=backups, jobs=1)
     inspect_db.build(shop.log_dir, folder / "alone.db", jobs=1)
+    with closing(sqlite3.connect(shutil.copyfile(folder / "all.db", folder / "old.db"))) as old:
+        old.executescript(
+            "update _consumer_records set state = 'unconfirmed' "
+            f"where file_id < 0 and committed_at >= '{stored_time(21 * HOUR)}'"
+        )
     return folder
 
 
 @pytest.fixture(scope="module")
 def site(folder):
-    return Site({name: folder / f"{name}.db" for name in ("all", "alone")})
+    return Site({name: folder / f"{name}.db" for name in ("all", "alone", "old")})
 
 
 def read_text(page):
@@ -97,7 +103,7 @@ def read_text(page):
 
 
 def test_the_timeline_has_every_commit_with_its_backup(site, folder):
-    document = site.json(f"{HOME}/timeline.json?kind=commit&order=oldest")
+    document = site.json(f"{OLD}/timeline.json?kind=commit&order=oldest")
     first, second = str(folder / "first"), str(folder / "<second>")
     billing = [it for it in document["items"] if it["who"] == "billing"]
     by_revision = {it["revision"]: (it["backup"], it["unconfirmed"]) for it in billing}
@@ -119,7 +125,7 @@ def test_the_timeline_has_every_commit_with_its_backup(site, folder):
     ],
 )
 def test_the_timeline_marks_what_backups_have_added(site, query, expected):
-    assert expected in read_text(site.page(f"{HOME}/timeline?{query}"))
+    assert expected in read_text(site.page(f"{OLD}/timeline?{query}"))
 
 
 def test_a_chunk_of_the_timeline_reads_only_its_own_commits(tmp_path, monkeypatch):
@@ -146,7 +152,7 @@ def test_a_chunk_of_the_timeline_reads_only_its_own_commits(tmp_path, monkeypatc
 
 
 def test_the_page_of_a_group_names_the_backup_of_each_record(site, folder):
-    (epoch,) = site.json(f"{HOME}/group/billing.json")["epochs"]
+    (epoch,) = site.json(f"{OLD}/group/billing.json")["epochs"]
     revisions = {it["revision"]: it for it in epoch["revisions"]}
     assert [(revisions[it]["mark"], revisions[it]["backup"]) for it in (1, 29, 36)] == [
         ("backup", str(folder / "first")),
@@ -155,54 +161,42 @@ def test_the_page_of_a_group_names_the_backup_of_each_record(site, folder):
     ]
     # The change of a confirmed revision counts from the previous confirmed one.
     assert [revisions[it]["items"][0]["change"] for it in (29, 33)] == [10, 130]
-    text = read_text(site.page(f"{HOME}/group/billing"))
+    text = read_text(site.page(f"{OLD}/group/billing"))
     assert "unconfirmed from the backup <second>" in text
     assert ">not read<" not in site.page(f"{HOME}/group/trial")
 
 
-def test_the_chart_of_a_group_draws_unconfirmed_commits_apart(site):
-    points = site.json(f"{HOME}/group/billing.json")["timeline"]["points"]
-    assert [it["revision"] for it in points if it["unconfirmed"]] == [*range(21, 30)]
-    page = site.page(f"{HOME}/group/billing")
-    assert page.count('<path class="unconfirmed"') == 1
-    assert "unconfirmed commits from a backup" in page
-    assert "unconfirmed" not in site.page("/-/cursus/alone/group/billing")
+@pytest.mark.parametrize(
+    ("samples", "revisions"), [(160, [*range(1, 21), *range(33, 37)]), (3, [1, 12, 33, 36])]
+)
+def test_the_chart_of_a_group_leaves_out_unconfirmed_commits(site, monkeypatch, samples, revisions):
+    monkeypatch.setattr("inspect_db.pages.consumers.offset_history.SAMPLES", samples)
+    points = site.json(f"{OLD}/group/billing.json")["timeline"]["points"]
+    assert [it["revision"] for it in points] == revisions
+    assert [it["revision"] for it in points if it["follows_gap"] or it["unconfirmed"]] == [33]
 
 
-def test_a_sample_keeps_the_ends_of_the_unconfirmed_commits(site, monkeypatch):
-    monkeypatch.setattr("inspect_db.pages.consumers.offset_history.SAMPLES", 1)
-    points = site.json(f"{HOME}/group/billing.json")["timeline"]["points"]
-    assert [it["revision"] for it in points] == [1, 20, 21, 29, 33, 36]
-
-
-def read_lines(site, group, query=""):
-    groups = site.json(f"{HOME}/topic/orders.json?{query}")["progress"]["groups"]
+def read_lines(site, group, query="", home=HOME):
+    groups = site.json(f"{home}/topic/orders.json?{query}")["progress"]["groups"]
     return next(it["lines"] for it in groups if it["group_name"] == group)
 
 
-def test_the_chart_of_a_topic_takes_no_lag_from_unconfirmed_commits(site):
-    doubtful, known = read_lines(site, "billing")
-    assert (doubtful["unconfirmed"], known["unconfirmed"]) == (True, False)
-    assert [it["revision"] for it in doubtful["points"]] == [*range(21, 30)]
-    assert [it["revision"] for it in known["points"]] == [*range(1, 21), *range(33, 37)]
-    assert (doubtful.get("lag"), doubtful["behind"]) == (None, [])
-    measured = [it["at"] for it in known["lag"] + known["behind"]]
+def test_the_chart_of_a_topic_takes_nothing_from_unconfirmed_commits(site):
+    (line,) = read_lines(site, "billing", home=OLD)
+    assert [it["revision"] for it in line["points"]] == [*range(1, 21), *range(33, 37)]
+    assert (line["unconfirmed"], line["outages"]) == (False, [])
+    measured = [it["at"] for it in line["lag"] + line["behind"]]
     assert min(measured) == stored_time(HOUR)
     assert [at for at in measured if stored_time(20 * HOUR) < at < stored_time(33 * HOUR)] == []
-
-
-def test_a_span_with_only_unconfirmed_commits_has_a_chart(site):
     query = urlencode({"since": stored_time(22 * HOUR), "until": stored_time(26 * HOUR)})
-    assert [it["unconfirmed"] for it in read_lines(site, "billing", query)] == [True]
-    page = site.page(f"{HOME}/topic/orders?{query}")
-    assert page.count('<path class="unconfirmed"') == 2
-    assert "unconfirmed commits from a backup" in page
+    assert read_lines(site, "billing", query, OLD) == []
+    assert "no commit in this span" in site.page(f"{OLD}/group/billing?{query}")
 
 
 def test_the_chart_of_a_topic_labels_an_outage_that_only_a_backup_has(site):
     outage = {"since": stored_time(8 * HOUR), "until": stored_time(15 * HOUR)}
-    assert [it["outages"] for it in read_lines(site, "shipping")] == [[], [outage]]
-    assert [it["outages"] for it in read_lines(site, "billing")] == [[], []]
+    assert [it["outages"] for it in read_lines(site, "shipping")] == [[outage]]
+    assert [it["outages"] for it in read_lines(site, "billing")] == [[]]
     assert "shipping: no commit for 7 h" in read_text(site.page(f"{HOME}/topic/orders"))
     assert "no commit for" not in site.page("/-/cursus/alone/topic/orders")
 
@@ -225,7 +219,7 @@ def test_a_pause_is_an_outage_only_if_records_waited(tmp_path, times, is_idle, o
 
 
 def test_unconfirmed_commits_are_no_witness_and_give_no_pace(folder):
-    with closing(sqlite3.connect(folder / "all.db")) as connection:
+    with closing(sqlite3.connect(folder / "old.db")) as connection:
         history = History(connection, "billing", "orders", 1, 0)
         assert history.find_first_beyond(200).revision == 33
         assert [it.revision for it in history.read(0, 34, "desc", 4)] == [34, 33, 20, 19]
@@ -234,11 +228,8 @@ def test_unconfirmed_commits_are_no_witness_and_give_no_pace(folder):
 def test_the_overview_says_what_the_history_lacks(site, folder):
     history = site.json(f"{HOME}/overview.json")["backup_history"]
     assert history["complete_since"] == stored_time(33 * HOUR + 1)  # rounded up
-    end = {"not_after": stored_time(33 * HOUR)}
-    assert history["latest_gaps"] == [
-        {"not_before": stored_time(29 * HOUR), **end, "records": 6, "unconfirmed": 0},
-        {"not_before": stored_time(21 * HOUR), **end, "records": 0, "unconfirmed": 18},
-    ]
+    span = {"not_before": stored_time(29 * HOUR), "not_after": stored_time(33 * HOUR)}
+    assert history["latest_gaps"][0] == span | {"records": 6, "unconfirmed": 0}
     text = read_text(site.page(HOME))
     assert "The history of groups is complete since 9 Sep 2026, 17:00:01" in text
     assert text.count("A missed backup causes") == 1
@@ -306,7 +297,7 @@ def test_no_link_leads_to_an_error(site, path):
 @pytest.mark.parametrize(("table", "page"), [("files", "group/billing"), ("lifecycle_records", "")])
 def test_a_denied_table_only_hides_the_backups(folder, table, page):
     rules = {"all": {"tables": {table: {"allow": False}}}}
-    site = Site({"all": folder / "all.db"}, metadata={"databases": rules})
+    site = Site({"all": folder / "old.db"}, metadata={"databases": rules})
     text = read_text(site.page(f"{HOME}/{page}"))
     assert "second" not in text
     assert "History from backups" not in text

@@ -21,7 +21,7 @@ from support.released_databases import released_database as released
 from cursus.formats.record import decode
 from inspect_db import load
 from inspect_db.datasette import filters, urls
-from inspect_db.datasette.charts import offset_chart
+from inspect_db.datasette.charts import axes, offset_chart
 from inspect_db.pages.consumers import offset_history
 from inspect_db.pages.records import record_list
 from inspect_db.schema import read_sql_script
@@ -62,9 +62,9 @@ def changed(tmp_path, name, sql):
 
 def offset_at(image, y):
     """Read an offset from the chart as a person would, by the highest label of its axis."""
-    highest = int(re.findall(r'<text x="2" y="[\d.]+">([\d,]+)<', image)[-1].replace(",", ""))
+    highest = int(re.findall(r'<text x="100%"[^>]*>([\d,]+)<', image)[-1].replace(",", ""))
     return pytest.approx(
-        highest * (offset_chart.BOTTOM - float(y)) / (offset_chart.BOTTOM - offset_chart.TOP),
+        highest * (offset_chart.BOTTOM - float(y)) / (offset_chart.BOTTOM - axes.TOP),
         abs=highest / 3000,
     )
 

@@ -104,10 +104,10 @@ def progress(site, topic, query=""):
 
 def paths(page, name):
     """The paths of a group by class, with each height converted to an offset by the axis labels."""
-    chart = ElementTree.fromstring(re.search('<div class="progress">.*?</div>', page)[0])
-    labels = [text for text in chart.iter("text") if text.get("x") == "2"]
+    chart = ElementTree.fromstring(re.search('<div class="progress">.*</div>', page)[0])
+    labels = [text for text in chart.iter("text") if text.get("x") == "100%"]
     (y0, low), (y1, high) = (
-        (float(text.get("y")) + 4, int(text.text.replace(",", ""))) for text in labels[:2]
+        (float(text.get("y")), int(text.text.replace(",", ""))) for text in labels[:2]
     )
 
     def convert(match):
@@ -174,7 +174,7 @@ def test_removed_commits_are_not_drawn_as_a_pause(site):
     assert "compacted: earlier commits are no longer on disk" in page
     assert "cannot show which group was ahead" in page
     assert f'y1="{topic_chart.BOTTOM}.0"' in page
-    assert f'y="{TOP - 4}.0">1,050<' in page
+    assert f'y="{TOP}.0" dx="-5" dy="4">1,050<' in page
 
 
 def test_a_sample_keeps_both_ends_of_a_pause(site, monkeypatch):
@@ -201,7 +201,7 @@ def test_an_outage_is_a_spike_and_a_burst_is_none(
     assert (peaks["steady"][0], peaks["late"][1][:19]) == (0, at(639)[:19])
     assert lowest <= peaks["late"][0] <= 35
     page = words(site.page("/-/cursus/a/topic/week"))
-    assert f"{peaks['late'][0]} 1 Jan 2020, 00:10" in page
+    assert f"{peaks['late'][0]} offsets behind the leader 1 Jan 2020, 00:10" in page
     assert "Behind the leading group" in page
     assert not re.search("Lag over time|Records of this span|log end", page)
 
@@ -213,7 +213,7 @@ def test_a_span_limits_the_lines_but_not_the_table(site):
     assert (late["offset"], late["lines"][0]["behind"][-1]["offsets"]) == (1500, 30)
     page = site.page(f"/-/cursus/a/topic/week{query}")
     assert paths(page, "late") == {"series": "M2.00 1100h0H98"}
-    assert re.findall(r">1 Jan, 00:10:(\d+)<", page) == ["10", "15", "20", "25", "30"]
+    assert re.findall(r">00:10:(\d+)<", page) == ["10", "15", "20", "25", "30"]
     assert '?since=2019-12-31+23%3A16%3A40">Last hour' in page
 
 
@@ -261,7 +261,7 @@ def test_the_chart_of_a_group_ends_at_the_last_event(site):
     assert "last commit 86 s before the last event" in page
     assert "before the last event</text>" not in site.page("/-/cursus/a/group/fraud")
     # The long silence of this group is no reason to draw the commits without times.
-    assert re.search('x="88.40%"[^>]*>1 Jan, 00:15<', site.page("/-/cursus/a/group/done"))
+    assert re.search('x="88.40%"[^>]*>00:15<', site.page("/-/cursus/a/group/done"))
 
 
 @pytest.mark.parametrize("table", ["snapshots", "snapshot_offsets", "transactions"])
@@ -297,7 +297,7 @@ def test_truncations_and_the_epochs_of_groups_are_marked(tmp_path):
     assert re.findall(r'class="restart" x1="([\d.]+)%', page) == ["50.00"]
     assert re.findall(r">(topic epoch \d)<", page) == ["topic epoch 2", "topic epoch 1"]
     assert re.findall(r'x="([\d.]+)%"[^/]*sync: first commit of its epoch 3', page) == ["98.00"]
-    assert paths(page, "gone") == {"series": "M34.00 3h0"}
+    assert paths(page, "gone") == {"series": "M34.00 3h0H50.00"}
     assert "2 gone deleted 2 13 Sep 2020, 12:31:40 in epoch 1" in words(page)
     assert "It is not the epoch of the topic" in page
 

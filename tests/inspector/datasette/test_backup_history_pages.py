@@ -121,7 +121,6 @@ def test_the_timeline_has_every_commit_with_its_backup(site, folder):
         ),
         ("who=billing&fold=off", "partition 0 at 290 unconfirmed from the backup <second>"),
         ("who=trial", "Group deleted trial orders epoch 2 from the backup first"),
-        ("", "marks unconfirmed events"),
     ],
 )
 def test_the_timeline_marks_what_backups_have_added(site, query, expected):

@@ -79,7 +79,7 @@ def notes_on_unassigned(connection: SqlConnection, values: Values) -> tuple[str,
     )
     if others:
         note += f"Other groups that do not read all partitions: {format_names(others)}. "
-    return (IncompleteNote(f"{note}See the query never_received."),)
+    return (IncompleteNote(f"{note}See the query never_received.", misleads=True),)
 
 
 def notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[str, ...]:

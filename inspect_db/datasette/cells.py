@@ -8,6 +8,7 @@ their records have no pages.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -17,6 +18,7 @@ from markupsafe import Markup, escape
 from cursus.console.terminal import format_quantity
 from inspect_db.datasette.urls import PageUrls
 from inspect_db.result_cells import format_cell, mark_cut_payload
+from inspect_db.schema.columns import column_kind
 from inspect_db.values import name_bytes
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
@@ -35,6 +37,8 @@ _BLOB_COLUMNS: Final = {"payload", "inventory"}
 _ABORTS: Final = (("state", "aborted"), ("event", "transaction_aborted"))
 #: The number of bytes of a binary payload that a table shows.
 _FIRST_BYTES: Final = 16
+#: A time in UTC: its second, and the fraction of it.
+_TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d{1,9}|)Z", re.ASCII)
 
 
 def render(
@@ -61,7 +65,9 @@ def render(
         return _render_number(column, value)
     if column == "payload":
         value = mark_cut_payload(value, _Row(row)["payload_bytes"])
-    return escape(format_cell(value, limit, column)) if isinstance(value, str) else None
+    if not isinstance(value, str):
+        return None
+    return _render_time(value, column) or escape(format_cell(value, limit, column))
 
 
 def has_invisible_characters(value: Any) -> bool:
@@ -85,10 +91,20 @@ def _render_number(column: str, value: int) -> Markup:
     if column in _BYTE_COLUMNS:
         return Markup("{}&nbsp;B").format(f"{value:,}")
     if column in {"mtime_ns", "ctime_ns"}:
-        return Markup("{}").format(format_file_time(value))
+        text = format_file_time(value)
+        return _render_time(text, column) or escape(text)
     if column == "mode":
         return Markup("{}").format(f"{value:04o}")
     return Markup("{}").format(value)
+
+
+def _render_time(text: str, column: str) -> Markup | None:
+    """Render a time whose fraction of a second appears on hover or click. A key is not a time."""
+    match = _TIME.fullmatch(text)
+    if match is None or column_kind(column) in {"name", "bytes"} or column.startswith("payload("):
+        return None
+    template = Markup('<time title="{}" tabindex="-1">{}<span class="fraction">{}</span>Z</time>')
+    return template.format(text, *match.groups())
 
 
 def format_file_time(nanoseconds: int) -> str:

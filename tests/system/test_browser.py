@@ -21,6 +21,8 @@ from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 from support import database_help as help_
 from support.browse_help import SERVE
 
+from inspect_db.sql.catalogue import named_queries
+
 CHROMIUM = shutil.which("chromium")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
 #: Without these it looks for hosts of its maker at every start.
@@ -350,3 +352,46 @@ def test_a_phone_shows_whole_options_and_columns_and_the_editor(chromium, refuse
         assert page.locator(".wide").evaluate_all(clipped) == 0
         page.get_by_role("link", name="SQL", exact=True).click()
         assert page.locator("form.sql").bounding_box()["y"] < 844
+
+
+@pytest.mark.parametrize(
+    ("packages", "script"),
+    [(None, True), pytest.param(NEXT, False, marks=pytest.mark.full_size)],
+    ids=["installed", "next without script"],
+)
+def test_every_query_shows_its_answer_on_the_first_screen(chromium, packages, script, size):
+    """The log directory is damaged, so many results have notes."""
+    if packages and not packages.exists():
+        pytest.skip("the next Datasette could not be installed")
+    given = {"group": "mailer", "topic": "orders", "key": "a", "text": "a", "moment": "2100-01-01"}
+    window = {"width": 1400, "height": 900}
+    with chromium.new_context(viewport=window, java_script_enabled=script) as context:
+        page = context.new_page()
+        for address in serve("damaged-zero-sector", packages):
+            queries = f"{address}../../../broker/query-"
+            for query in [*named_queries().values()][:: size(3, 1)]:
+                if not query.databases:
+                    asked = [
+                        f"{it.name}={given[it.name]}" for it in query.parameters if it.required
+                    ]
+                    page.goto(f"{queries}{query.name}?{'&'.join(asked)}")
+                    row = page.locator("tbody tr, .zero-results").first.bounding_box()
+                    assert row["y"] + row["height"] <= window["height"], query.name
+                    assert page.get_by_text("In a terminal:").is_hidden()
+
+            page.goto(f"{queries}keys_with_most_versions")
+            note = page.locator("details.cursus-note", has_text="may be incomplete")
+            link = note.locator("a[href$=query-findings_by_code]")
+            assert (note.bounding_box()["height"] < 40, link.is_visible()) == (True, False)
+            note.locator("summary").click()
+            page.locator("input[name=topic]").click()
+            assert link.is_visible()
+            note.locator("summary").click()
+            assert link.is_hidden()
+
+            page.goto(f"{queries}timeline")
+            time = page.locator("td time").first
+            exact = httpx.get(f"{page.url}.json?_shape=array").json()[0]["at"]
+            assert (time.inner_text(), time.get_attribute("title")) == (f"{exact[:19]}Z", exact)
+            time.click()
+            assert time.inner_text() == exact

@@ -18,3 +18,7 @@ addEventListener("load", () =>
     if (/\\|(^|[\s(,=])x'[0-9a-f]*'/i.test(sql)) document.querySelector("#sql-format")?.remove();
   }),
 );
+// Datasette 0.65 takes every <details> for a menu, and closes it on a click elsewhere.
+let unfolded = [];
+addEventListener("click", () => (unfolded = document.querySelectorAll(".cursus-note[open], .metadata-description [open]")), true);
+addEventListener("click", () => unfolded.forEach((details) => (details.open = true)));

@@ -143,7 +143,7 @@ def test_a_missing_partition_has_a_row(shop, path):
 
 
 def test_the_table_of_lags_warns_about_a_lost_partition(shop):
-    assert 'the lag of group "mail" is unknown' in words(shop.page("/a/consumer_lag"))
+    assert 'The lag of group "mail" is unknown' in words(shop.page("/a/consumer_lag"))
 
 
 def test_the_overview_states_an_unknown_loss_once(shop):

@@ -139,7 +139,7 @@ def test_the_filter_of_a_table_warns_about_escaped_letters(tmp_path):
     )
     own, address = Site({"a": tmp_path / "a.db"}), "/a/committed_records?payload__contains="
     assert re.search(
-        'Note: [^<]*<a href="/a/query-payload_search">', own.page(address + "K%C3%B6ln")
+        'role="note">[^<]*<a href="/a/query-payload_search">', own.page(address + "K%C3%B6ln")
     )
 
 

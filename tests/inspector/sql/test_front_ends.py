@@ -214,15 +214,15 @@ def test_pages_and_downloads_show_the_notes():
     asked = f"?group=mailer&moment={RIGHT['moment']}"
     compacted = site("compacted")
     page = html.unescape(compacted.page(f"/a/query-offsets_at{asked}"))
-    assert 'Note: earlier revisions of group "mailer"' in page
+    assert 'Earlier revisions of group "mailer"' in page
     for download in (f".csv{asked}", f".json{asked}&_shape=array"):
         response = compacted.get(f"/a/query-offsets_at{download}")
         assert "no longer on disk" in response.headers["cursus-note"]
-    assert "Note: enter moment" in compacted.page("/a/query-offsets_at")
+    assert "Enter moment to run the query: A time" in compacted.page("/a/query-offsets_at")
     assert "did you mean" in compacted.get("/a/query-unread?group=mailr").text
     assert "has no parameter" in compacted.json("/a/query-unread.json?v=2")["notes"][0]
     for path in ("/a/segments", "/a?sql=select+1", "/a/query-damage"):
-        assert "Note: This database was built from the directory" in site("partial").page(path)
+        assert "This database was built from the directory" in site("partial").page(path)
 
 
 @pytest.mark.slow

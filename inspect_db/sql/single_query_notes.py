@@ -14,7 +14,7 @@ from cursus.console.display import shorten
 from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
-from inspect_db.schema import SqlConnection
+from inspect_db.schema import SqlConnection, expand
 from inspect_db.sql import notes
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.table_limits import IncompleteNote
@@ -138,11 +138,11 @@ def build_uncommitted_sql() -> str:
         at that time.
     """
     with_begun_and_lives = named_queries()["offsets_at"].fragment
-    return f"""{with_begun_and_lives},
+    return expand(f"""{with_begun_and_lives},
 subscriptions as materialized (
     select group_name, epoch, topic, max(partition_count) as partition_count
     from lives cross join lifecycle_records using (group_name, epoch)
-    where type = 'group_registration' and state <> 'deleted'
+    where type = 'group_registration' and @is_in_history(state)
     group by group_name
 ),
 expected as (
@@ -172,13 +172,13 @@ union all
 select group_name, null, null, last_epoch <= epoch_then or exists (
     select 1 from lifecycle_records
     where (group_name, epoch) = (absent.group_name, absent.epoch_then + 1) and written_at > :moment
-      and state <> 'unconfirmed'
+      and @is_confirmed(state)
 )
 from (
     select group_name, max(epoch) as last_epoch, (
         select coalesce(max(epoch), 0) from lifecycle_records
         where group_name = l.group_name and written_at <= :moment
-          and state not in ('deleted', 'unconfirmed')
+          and @is_confirmed(state)
     ) as epoch_then
     from group_lives as l
     where (:group is null or group_name = :group)
@@ -186,7 +186,7 @@ from (
     group by group_name
 ) as absent
 order by 1, 2
-"""
+""")
 
 
 def _describe_uncommitted(topic: str, count: int, committed: str | None) -> str:

@@ -30,14 +30,6 @@ EXEMPT = {
     "queries/backup_records.sql": (2, OF_RECORDS),
     "fleet/query.py": (1, OF_RECORDS),
 }
-# TO BE EMPTIED, AND THEN DELETED: these files do not use the macros yet.
-NOT_YET_CONVERTED = {
-    "compat/queries.sql",
-    "pages/consumers/offset_history.py",
-    "sql/commit_history.py",
-    "sql/single_query_notes.py",
-    "sql/table_limits.py",
-}
 
 
 def test_no_file_spells_out_which_commits_count() -> None:
@@ -45,7 +37,7 @@ def test_no_file_spells_out_which_commits_count() -> None:
         path.relative_to(PACKAGE).as_posix(): len(SPELLING.findall(path.read_text("utf-8")))
         for path in (*PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.sql"))
     }
-    found = {name: n for name, n in counts.items() if n and name not in NOT_YET_CONVERTED}
+    found = {name: n for name, n in counts.items() if n}
     assert found == {name: count for name, (count, _) in EXEMPT.items()}
 
 

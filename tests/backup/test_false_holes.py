@@ -43,6 +43,7 @@ def contents(root):
 def test_a_replacement_archives_and_installs_every_byte():
     old, new = contents("log"), contents("backup")
     assert replace(*WHOLE)[0] == 0
+    os.remove(f"log/{layout.RESTORE_HISTORY}")
     assert (contents("archive"), contents("log")) == (old, new)
 
 

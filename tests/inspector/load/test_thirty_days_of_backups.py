@@ -320,7 +320,7 @@ class Month:
         offsets = defaultdict(tuple)
         for position in json.loads(Path(reset[1]).read_text())["positions"]:
             offsets[position["group"]] += (position["offset"],)
-        self.ledger = Ledger()
+        self.ledger = Ledger(restores=self.ledger.restores)  # the records still lack those spans
         for group in (it for it in TOPIC_OF if it in offsets):
             self.ledger.entries.append(Entry(began, REGISTRATION, group, 1))
             self.ledger.entries.append(Entry(began, COMMIT, group, 1, 1, offsets[group]))
@@ -449,7 +449,8 @@ class Report:
                 later = [it for it in self.month.ledger.entries if it.at > restore.at]
                 for entry in (restore.kept, *inside, *later[:1]):
                     notes = database.query("offsets_at", moment=f"{entry.at}Z").notes
-                    assert (restore.archive in str(notes)) == (entry in inside), (entry, notes)
+                    is_noted = entry in inside and not self.month.before_recovery
+                    assert (restore.archive in str(notes)) == is_noted, (entry, notes)
 
     def check_other_views(self):
         identify = self.month.identify

@@ -5,7 +5,7 @@ This module decides nothing. ``credibility`` weighs its clues.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -27,7 +27,7 @@ from inspect_db.salvage.commits.credibility import Clues
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_parts
 from inspect_db.salvage.commits.room import Room
-from inspect_db.salvage.commits.runs import EPOCH_LIMIT, is_among
+from inspect_db.salvage.commits.runs import COMMIT, EPOCH_LIMIT, is_among
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.metadata.transactions import Commit, Journal
 from inspect_db.salvage.reading.log import Log
@@ -109,10 +109,31 @@ class JournalFacts:
     @cached_property
     def has_common_history(self) -> bool:
         """Do the logs or their checkpoints have a commit of the journal, and contradict none?"""
+        return self.shares_a_commit and not self._survey.comparison.is_contradicted
+
+    @cached_property
+    def shares_a_commit(self) -> bool:
+        """Do the logs or their checkpoints have a commit of the journal?"""
         comparison = self._survey.comparison
-        return not comparison.is_contradicted and (
-            comparison.has_equal_record
-            or any(map(self._is_checkpointed, self._survey.commits.values()))
+        # A checkpoint has no contents, so it proves nothing for a log whose contents differ.
+        ignored = comparison.differing if comparison.is_contradicted else ()
+        return comparison.has_equal_record or any(
+            self._is_checkpointed(commit, ignored) for commit in self._survey.commits.values()
+        )
+
+    @property
+    def has_aborted_a_commit(self) -> bool:
+        """Does a log have records and a commit marker of a transaction that the journal aborts?
+
+        An abort is final and writes nothing, and no flipped bit changes both a record and a marker.
+        """
+        aborted = [
+            self._survey.numbers.encode(name, epoch)
+            for (name, epoch), state in self._journal.states.items()
+            if state == "aborted" and 0 <= epoch < EPOCH_LIMIT
+        ]
+        return any(
+            run.records and run.marker == COMMIT for _, run in self._survey.find_runs(aborted)
         )
 
     @cached_property
@@ -123,11 +144,11 @@ class JournalFacts:
         is_empty = not any(scan.segment.size for log in logs for scan in log.segments)
         return is_empty and not self.has_common_history
 
-    def _is_checkpointed(self, commit: Commit) -> bool:
+    def _is_checkpointed(self, commit: Commit, ignored: Container[PartitionKey] = ()) -> bool:
         """Does a producer checkpoint end with the last record and the marker of this commit?"""
         state = commit.state
         for key, records in commit.records.items():
-            producers = self._get_checkpoint(key)
+            producers = {} if key in ignored else self._get_checkpoint(key)
             last, marker = (
                 producers.get(state.producer),
                 producers.get(marker_producer_id(state.id)),

@@ -4,9 +4,10 @@ If the journal has no common history with the logs, it gives no part at all, unl
 wholly gone, so that its copies are the only ones. ``journal_facts`` reads the clues from the files.
 
 The history is common if a log or a producer checkpoint has one of the journal's commits, and no
-record differs other than by zeroed bytes. Without that proof, the journal counts as missing if it
-has commits that the logs lack, or if several records differ. So does a journal whose first commits
-a recovery has already restored, even if a broker has added others since.
+record differs other than by zeroed bytes. The journal counts as missing if it shares no commit and
+has some that the logs lack, if several records differ, or if it has aborted what the logs commit.
+So does a journal whose first commits a recovery has already restored, even if a broker has added
+others since. A single differing record may be damage, so it neither rejects nor excuses a journal.
 """
 
 from __future__ import annotations
@@ -46,15 +47,24 @@ class JournalWitness:
         """Say why nothing in the journal may be used, not even its states and consumer offsets."""
         if self._survey.comparison.is_foreign:
             return "it is from another history: its records differ from those in the logs"
-        if self._facts.is_all_that_is_left or self._survey.comparison.is_contradicted:
+        if self._facts.has_aborted_a_commit:
+            return "it is from another history: it has aborted a transaction that the logs commit"
+        if self._facts.is_all_that_is_left:
             return None
-        unexplained = [
+        missing = [
             (log, part, clues)
             for log in faulty_logs
             for part, clues in self._facts.collect_clues(log, LostRanges(log))
-            if not clues.may_have_expired and weigh_clues(clues) != "earlier_life"
+            if not clues.may_have_expired
         ]
-        if unexplained and not self._facts.has_common_history:
+        unexplained = [
+            (log, part, clues)
+            for log, part, clues in missing
+            if weigh_clues(clues) != "earlier_life"
+        ]
+        # An earlier life explains a missing commit, but not a differing record beside it.
+        suspicious = missing if self._survey.comparison.is_contradicted else unexplained
+        if suspicious and not self._facts.shares_a_commit:
             return "it may be from another history: the logs have none of its records"
         if any(
             it.is_in_life_by_files and weigh_clues(it) == "abandoned" for _, _, it in unexplained

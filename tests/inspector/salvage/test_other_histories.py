@@ -11,6 +11,7 @@ from support.rides import copy, figures, verdict_document
 from support.tellers import Teller, cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from inspect_db.cli.program import run
@@ -272,6 +273,63 @@ def test_the_journal_of_an_abandoned_branch_changes_nothing(name, abandoned, log
     report, values = salvage(logs)
     assert values == {"": ["0=-10", "7=-17", "8=-18"]}
     assert {it.certainty for it in report.incomplete_transactions} <= {"unknown"}
+
+
+async def abort(engine, name, debits):
+    state = engine.coordinator.initialise(name)
+    owner = Owner(name, state.producer, state.epoch)
+    engine.coordinator.begin(owner)
+    for number, value in enumerate(debits, 1):
+        engine.coordinator.stage_record(owner, StageRequest(number, "debits", 0, "key", value), 0)
+    engine.coordinator.abort(owner)
+
+
+def is_journal_disowned(logs):
+    return "another history" in str(verdict_document(logs)["incidents"])
+
+
+@pytest.mark.parametrize("aborted", [[], ["ours"], ["theirs"]])
+def test_an_abort_in_another_history_drops_no_committed_record(aborted, logs, tmp_path):
+    with run_teller(tmp_path / "other") as teller:
+        teller.storage.run(abort(teller.storage.inner, "teller", aborted))
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="ours")
+    shutil.copy(tmp_path / "other" / layout.JOURNAL, logs)
+    assert salvage(logs)[1] == {"": ["ours"]}
+    assert is_journal_disowned(logs)
+
+
+@pytest.mark.parametrize("shared", [[], ["shared"]])
+def test_one_differing_record_does_not_excuse_a_journal_of_another_history(shared, logs, tmp_path):
+    """Without a shared commit it is another store's journal, and with one an abandoned branch's."""
+    with run_teller(logs) as teller:
+        for value in shared:
+            teller.commit("first", debits=value, credits=value)
+    with run_teller(copy(logs, tmp_path / "other")) as teller:
+        teller.commit("teller", debits="theirs")
+        teller.commit("worker", credits="theirs")
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="ours")
+        teller.commit("teller", debits="later")
+    shutil.copy(tmp_path / "other" / layout.JOURNAL, logs)
+    assert salvage(logs)[1] == {"": [*shared, "ours", "later"]}
+    assert is_journal_disowned(logs)
+
+
+@pytest.mark.parametrize("proof", ["equal record", "checkpoint"])
+def test_a_changed_record_and_a_loss_do_not_disown_the_true_journal(proof, logs):
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="right", credits="kept lost")
+    path, _ = list_frames(logs, "debits")
+    path.write_bytes(path.read_bytes().replace(b"right", b"sight"))
+    for checksums in logs.glob("*/*.crc"):
+        checksums.unlink()
+    if proof == "checkpoint":
+        zero_frames(logs, "credits", [0, 1])
+    else:
+        cut_unnoticed(logs, "credits", 1)
+    assert salvage(logs)[1]["doubtful"] == ["sight", "right"]
+    assert not is_journal_disowned(logs)
 
 
 @pytest.fixture

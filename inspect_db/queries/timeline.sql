@@ -12,7 +12,7 @@
 -- parameter until: Time of the latest event; no limit if omitted. [time]
 -- parameter who: Name of a group, or a transactional id; all if omitted.
 -- parameter topic: Name of the topic; all topics if omitted.
--- parameter kind: One of commit, registration, deletion, transaction and abort; all if omitted.
+-- parameter kind: One of commit, registration, deletion, transaction, abort and restore; all if omitted.
 -- parameter order: Which event is first: newest or oldest. (default newest)
 select
     at,
@@ -41,6 +41,7 @@ where at is not null
     when 'deletion' then event = 'group_tombstone'
     when 'transaction' then event glob 'transaction_*'
     when 'abort' then outcome = 'aborted' or initialisation is null
+    when 'restore' then event in ('restore', 'recovery')
   end)
 order by iif(:order = 'oldest', at, null), at desc
 limit :limit

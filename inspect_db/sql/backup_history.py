@@ -80,7 +80,7 @@ def summarize_history(connection: SqlConnection) -> HistorySummary | None:
     used, left_out, records, unconfirmed = counts
     # A recovery begins a new history, and so takes nothing out of this one.
     restores = list_restores(connection, Scope(since=since)) if since else []
-    undone = [it._replace(archive=None) for it in restores if it.kind != "recovery"]
+    undone = [it for it in restores if it.kind != "recovery"]
     return HistorySummary(
         used, left_out, records, unconfirmed, gaps, since, describe_restores(undone)
     )

@@ -100,12 +100,17 @@ def test_only_an_answer_from_the_undone_span_has_the_note_and_its_command_works(
         span = f"since={since}", f"until={until}"
         for notes in (ask(capsys, it, *span)[1] for it in ("written_between", "timeline")):
             assert notes.count("a restore has undone") == is_noted
-    (event,), _ = ask(capsys, "timeline", "until=2026-04-01")
+    assert "a restore has undone" in ask(capsys, "records_of_key", "key=gone")[1]
+    assert run(["query", "a.db", "group_lives", "-pgroup=gone"])
+    assert re.search("no group 'gone'.*a restore has undone", capsys.readouterr().err, re.DOTALL)
+    (event,), _ = ask(capsys, "timeline", "kind=restore")
     assert (event["at"][:19], event["event"]) == (RESTORED, "restore")
     _, notes = ask(capsys, "offset_losses")
     assert f"from {LAST_WRITE}Z to {RESTORED}Z" in notes
     assert not run(shlex.split(re.search("`inspect-db (.*)`", notes)[1]))
-    assert rows(Path("before.db"), "select count(*) from records where topic = 'orders'") == [(5,)]
+    assert rows(
+        Path("before-2026-03-02T100000Z.db"), "select count(*) from records where topic = 'orders'"
+    ) == [(5,)]
 
     site = Site({"a": Path("a.db")})
     overview, timeline = site.page("/-/cursus/a"), site.page("/-/cursus/a/timeline")
@@ -118,15 +123,17 @@ def test_only_an_answer_from_the_undone_span_has_the_note_and_its_command_works(
 
 
 @pytest.mark.slow
-def test_a_recovery_keeps_the_earlier_restores_and_has_undone_no_record(capsys):
+def test_a_recovery_keeps_the_earlier_restores_and_has_undone_no_record(capsys, monkeypatch):
     assert replace(*WHOLE)[0] == 0
     assert not run(["recover", "log", "-o", "new"])
+    monkeypatch.setattr(restore_line, "read_clock", lambda: datetime(2026, 3, 3, tzinfo=UTC))
     restore("new", "second")
     assert list_archives() == ["archive", "second"]
     events, _ = ask(capsys, "timeline", "until=2026-04-01")
     assert sorted(it["event"] for it in events) == ["recovery", "restore"]
     before = "since=2026-01-01", "until=2026-02-01"
-    assert "a recovery has dropped all commits" in ask(capsys, "timeline", *before)[1]
+    assert "/archive -o " in ask(capsys, "offsets_at", "moment=2026-03-01T12:00Z")[1]
+    assert "has dropped all earlier commits" in ask(capsys, "timeline", *before)[1]
     assert "recovery" not in ask(capsys, "written_between", *before)[1]
 
 
@@ -144,13 +151,14 @@ DAMAGE = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", [b"\n".join(DAMAGE[5:] + DAMAGE[:4]), *DAMAGE[2:5:2]], ids=len)
-def test_a_damaged_file_stops_nothing_and_hides_no_later_restore(damage):
+def test_a_damaged_file_stops_nothing_and_hides_no_later_restore(damage, capsys):
     assert replace(*WHOLE)[0] == 0
     back_up("log", "later")
     for folder in ("log", "later"):
         os.chmod(f"{folder}/{NAME}", 0o600)
         Path(folder, NAME).write_bytes(damage)
     assert list_archives() == []
+    assert f"warning: {NAME} is damaged" in capsys.readouterr().err
     assert not run(["verdict", "log", "--strict"])
     assert storage.main(["backup", "validate", "--log-dir", "later"]) == 0
     restore("later", "second")

@@ -13,23 +13,12 @@ from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.restores import list_restores
 from inspect_db.sql.scope import Scope
-from inspect_db.values import to_sql_name
 
 
 def read_restores(connection: SqlConnection, span: TimeSpan) -> list[JsonObject]:
-    """List the restores in a span, from the newest. This reads ``restores.TABLES``.
-
-    Each has a time ``at``. The span of a rollback has only bounds, so that is the time of a record
-    that it has undone.
-    """
-    items = []
-    for it in list_restores(connection, Scope(since=span.since, until=span.until)):
-        at = it.until
-        if it.kind == "rollback":
-            sql = "select max(last_record_at) from history_backups where backup = ?"
-            ((at,),) = connection.execute(sql, (to_sql_name(it.archive or ""),)).fetchall()
-        items.append(it._asdict() | {"at": at})
-    return items
+    """List the restores in a span, from the newest. This reads ``restores.TABLES``."""
+    scope = Scope(since=span.since, until=span.until)
+    return [it._asdict() for it in list_restores(connection, scope)]
 
 
 def subtract_undone(pause: Period, restores: Sequence[JsonObject]) -> list[Period]:

@@ -59,7 +59,7 @@ def test_the_note_on_a_restore_is_never_folded(tmp_path, monkeypatch):
     for path in ("/a/query-offset_losses", "/a/offset_history", "/-/cursus/a/timeline"):
         (note,) = re.findall('<p class="cursus-note misleads".*?</p>', served.page(path))
         assert "A restore has undone" in note
-        assert f"<code>inspect-db build {tmp_path}/old -o before.db</code>" in note
+        assert f"<code>inspect-db build {tmp_path}/old -o before-" in note
 
 
 @pytest.mark.parametrize(

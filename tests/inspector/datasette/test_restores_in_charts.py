@@ -135,7 +135,7 @@ def test_a_rollback_is_no_outage_and_hides_none(tmp_path):
     topic, *others = (site.page(f"{HOME}/{path}") for path in PAGES)
     assert read_labels(topic) == ["billing: no commit for 8 h", "probably rolled back"]
     assert [read_labels(page) for page in others] == [["probably rolled back"]] * 2
-    assert [page.count("because of a rollback") for page in (topic, *others)] == [1, 1, 1]
+    assert [page.count("that this directory lacks") for page in (topic, *others)] == [1, 1, 1]
 
 
 def test_a_user_without_the_files_sees_no_restore(store):

@@ -449,8 +449,7 @@ class Report:
                 later = [it for it in self.month.ledger.entries if it.at > restore.at]
                 for entry in (restore.kept, *inside, *later[:1]):
                     notes = database.query("offsets_at", moment=f"{entry.at}Z").notes
-                    is_noted = entry in inside and not self.month.before_recovery
-                    assert (restore.archive in str(notes)) == is_noted, (entry, notes)
+                    assert (restore.archive in str(notes)) == (entry in inside), (entry, notes)
 
     def check_other_views(self):
         identify = self.month.identify
@@ -680,7 +679,7 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     assert report.find_days("used") == []
     assert "another directory" not in report.printed
     month.run(re.search("earlier history, run `(.*?)`", report.printed)[1])
-    earlier = Report(month, month.root / "before.db", "")
+    earlier = Report(month, next(month.root.glob("before-*.db")), "")
     assert earlier.shown == shown_before_recovery
     month.begin_new_series()
     month.live_until(30)

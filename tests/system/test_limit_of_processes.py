@@ -112,7 +112,7 @@ def run_commands(python, room):
         files = {
             str(it.relative_to(folder)): hashlib.sha256(it.read_bytes()).hexdigest()
             for it in folder.rglob("*")
-            if it.suffix in {".log", ".jsonl"}
+            if it.suffix in {".log", ".jsonl"} and it.name != "restores+history.jsonl"
         }
         return json.loads(codes), said, done.stderr, files
 

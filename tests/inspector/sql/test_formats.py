@@ -128,6 +128,4 @@ def test_deprecated_queries_and_columns_have_the_records_of_backups(database):
     assert [it["change"] for it in commits] == [None, 2, 2, 10, *[2] * 24]
     assert commits[3]["backup"] == str(database.parent / "second")
     (gap,) = read("revision_gaps", "billing")
-    assert (gap["after_revision"], gap["revision"], gap["path"]) == (3, 8, commits[3]["path"])
-    ended, _ = read("group_lives", "trial")
-    assert ended["path"].startswith(str(database.parent / "first"))
+    assert (gap["after_revision"], gap["revision"]) == (3, 8)

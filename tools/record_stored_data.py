@@ -3,9 +3,9 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup, a series of backups, a live copy, a recovery, the files that
-accidents leave and a database of each kind (``record_databases.py``) go to
-``tests/released/VERSION``, and the larger databases of a new schema to
+expectations, an export, a backup, a series of backups, a live copy, a recovery, a restored
+directory, the files that accidents leave and a database of each kind (``record_databases.py``) go
+to ``tests/released/VERSION``, and the larger databases of a new schema to
 ``tests/released/databases``.
 
 Then replace the three DRAFT texts in ``case.json``.
@@ -61,6 +61,13 @@ COLUMNS_WITH_PATHS = (
     ("_backup_files", "backup"),
     ("_backup_files", "path"),
 )
+FILES_WITH_PATHS = (
+    "recovery/new-report.*",
+    "*/backups/*.yaml",
+    "live/copy/*.json",
+    f"restore/logs/{layout.RESTORE_HISTORY}",
+)
+ARCHIVES = ("exports", "backup", "series", "accidents", "live", "history", "recovery", "restore")
 #: Queries that need other parameters are not recorded.
 PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": "visit-00049"}}
 
@@ -146,8 +153,11 @@ def write_live_copy(folder: Path) -> None:
     program = Path(sys.executable).with_name("cursus")
     command = [program, "backup", "--log-dir", log_dir, "--update", copy]
     with Broker(str(log_dir), log_index_size_bytes=1 << 20):
-        for _ in range(2):
-            subprocess.run(command, check=True)
+        with subprocess.Popen([*command, "--every", "1h"]) as service:
+            while service.poll() is None and not (copy / "max-age.json").exists():
+                time.sleep(0.1)
+            service.terminate()
+        subprocess.run(command, check=True)
         (log_dir / "parcels" / "partition_0_segment_00000000000000000000.log").unlink()
         assert subprocess.call(command) == 1
 
@@ -166,6 +176,20 @@ def write_history(folder: Path) -> None:
         words = ["build", "logs", "--history", "backup", "-o", "history.db"]
         subprocess.run([sys.executable, "-m", "inspect_db", *words], check=True)
     hide_path(str(folder / "history.db"), str(folder.parent))
+
+
+def write_restore(folder: Path) -> None:
+    """Write a log directory that was restored from a backup, and its database."""
+    folder.mkdir()
+    with chdir(folder):
+        write("logs")
+        back_up("logs", "backup")
+        with BlockingRuntime.start("logs", SETTINGS) as runtime:
+            runtime.storage.publish("parcels", 0, [Record(payload=b"undone")])
+        words = ["replace", "--log-dir", "logs", "--with", "backup", "--archive", "old"]
+        subprocess.run([Path(sys.executable).with_name("cursus"), *words, "--execute"], check=True)
+        load.build("logs", "restored.db", load.BuildOptions(time.time_ns()))
+    hide_path(str(folder / "restored.db"), str(folder.parent))
 
 
 def hide_path(database: str, scratch: str) -> None:
@@ -218,10 +242,11 @@ def main(version: str) -> None:
         write_accidents(Path(scratch, "accidents"))
         write_live_copy(Path(scratch, "live"))
         write_history(Path(scratch, "history"))
-        for pattern in ("recovery/new-report.*", "*/backups/*.yaml", "live/copy/*.json"):
+        write_restore(Path(scratch, "restore"))
+        for pattern in FILES_WITH_PATHS:
             for path in Path(scratch).glob(pattern):
                 path.write_text(path.read_text().replace(scratch, "/srv/cursus"))
-        for name in ("exports", "backup", "series", "accidents", "live", "history", "recovery"):
+        for name in ARCHIVES:
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
     subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"

@@ -5,6 +5,7 @@ transaction journal makes this visible, because it holds its own copy of the rec
 offsets of each transaction, the *staged* data. After reading all files, the startup check asks::
 
     report_journal_behind_logs   Do the logs have transactions that the journal lacks?
+    confirm_lost_markers         Does a transaction lack a marker, as expiry empties the journal?
     CommittedTransactionCheck    Do the logs or groups lack data of a committed transaction?
     report_lost_commits          Do the groups lack offsets that any journal entry has committed?
     check_log_start              Is the start of a log gone, although retention cannot remove it?
@@ -19,7 +20,8 @@ Source: docs/spec/README.md, decisions 41, 61 and 65.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from cursus import layout
@@ -36,7 +38,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import TransactionIndex
-from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.checks.transactions import JournalReplay, expires_at
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import never_loses_log_start
@@ -103,7 +105,8 @@ def report_journal_behind_logs(
     all_indexes = list(indexes)
     epochs_in_logs = highest_epochs(all_indexes)
     committed_epochs = highest_epochs(all_indexes, committed=True)
-    # Expiry also empties a journal, but never while a transaction lacks a marker.
+    # Expiry also empties a journal, but a healthy broker has written all markers by then. If a log
+    # has lost one, ``confirm_lost_markers`` says so while the journal still has entries.
     was_wiped = not journal.transactions and any(
         key not in index.markers for index in all_indexes for key in index.data_records
     )
@@ -127,6 +130,29 @@ def report_journal_behind_logs(
                 found=epochs_in_logs[name],
                 **journal.finding_fields(name),
             )
+
+
+def confirm_lost_markers(
+    findings: Sequence[Finding], journal: JournalReplay, as_of: int, expiration_ms: int
+) -> Sequence[Finding]:
+    """Make each record without a marker a certain loss if startup is about to empty the journal.
+
+    Beside an empty journal, :func:`report_journal_behind_logs` reports such a record as damage. The
+    operator must learn of it before the startup, while the files still show that the journal is
+    intact. Otherwise, the record stays a sign of loss, as users' stored tests expect.
+
+    Source: docs/spec/README.md, decision 41.
+    """
+    is_about_to_be_emptied = journal.transactions and all(
+        transaction.expired and as_of >= expires_at(transaction, expiration_ms)
+        for transaction in journal.transactions.values()
+    )
+    if not is_about_to_be_emptied:
+        return findings
+    return [
+        replace(item, effect="data_missing") if item.code == "txn_record_unresolved" else item
+        for item in findings
+    ]
 
 
 class CommittedTransactionCheck:

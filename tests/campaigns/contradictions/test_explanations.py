@@ -13,6 +13,7 @@ from campaigns.contradictions import adapter, encoding, invariants, mutations, s
 from campaigns.contradictions.encoding import INTERNAL, LAST
 from campaigns.contradictions.scene import Files
 from cursus.formats import timestamps
+from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
 AS_OF = timestamps.from_unix_ns(adapter.NOW)
@@ -91,3 +92,14 @@ def test_a_contradiction_never_costs_the_explanation(make, tmp_path, request, si
         print(f"explained-{number}")  # shown after a failure
         incidents += examine(files, copy if number % 3 == 0 else None, tmp_path / str(number))
     assert incidents > count // 3
+
+
+@pytest.mark.slow
+def test_the_steps_for_a_lost_marker_of_an_expired_id_lead_to_a_clean_directory(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log_dir = str(written(invariants.directory("1-988788726")[0], tmp_path / "logs"))
+    assert run(["verdict", log_dir]) == 4
+    assert "A transaction marker is lost." in capsys.readouterr().out
+    run(["recover", log_dir, "-o", str(tmp_path / "new"), "--allow-missing"])
+    assert run(["verdict", "--strict", str(tmp_path / "new")]) == 0

@@ -179,22 +179,23 @@ class Process:
         self._check_ports()
         health_socket: asyncio.Future[socket.socket] = loop.create_future()
 
-        def bind_health_port() -> None:
+        def begin_check() -> None:
             # This runs in the startup's thread, so that a failure ends it before any repair. Two
             # brokers that start at the same time have both found the port free.
             loop.call_soon_threadsafe(health_socket.set_result, self._bind("health_check_port"))
+            # The event loop would be too late to log this, because a short check can end first.
+            log.info("checking the log directory %s", self.config.log_dir)
 
         startup = self._startup = loop.create_task(
             Runtime.start(
                 self.config.log_dir,
                 build_storage_settings(self.config),
-                locked=bind_health_port,
+                locked=begin_check,
                 progress=_ProgressLogger(started).report,
             )
         )
         await _wait_for_first(startup, health_socket)
         if health_socket.done():
-            log.info("checking %s", self.config.log_dir)
             app = health.create_app(self.readiness.run_checks)
             self._health_server = await self._start_http_server(app, health_socket.result())
         try:

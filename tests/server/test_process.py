@@ -125,6 +125,18 @@ def test_static_groups_are_there_from_the_start(tmp_path: Path) -> None:
     run_process(tmp_path / "logs", check_broker, file=str(file))
 
 
+def test_the_log_announces_the_check_before_its_result(tmp_path, monkeypatch, caplog):
+    async def wait_for_startup(startup, _other):
+        await asyncio.wait([startup])
+
+    # A short check can end before the event loop learns that it has begun.
+    monkeypatch.setattr("cursus.server.process._wait_for_first", wait_for_startup)
+    with caplog.at_level("INFO"):
+        run_process(tmp_path, nothing)
+    words = [text.split()[0] for text in caplog.messages if text.startswith("check")]
+    assert words == ["checking", "checked"]
+
+
 def test_a_long_judgement_says_how_far_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -427,6 +427,12 @@ def _fail(message: str, status: int = FAILED) -> int:
     return status
 
 
+def _mention_added_commands() -> None:
+    """Tell a person about the commands that upstream's usage text lacks."""
+    _tell_terminal("To check a backup, run: cursus-storage backup validate --log-dir DIR")
+    _tell_terminal("To separate hard links, run: cursus-storage links separate --log-dir DIR")
+
+
 def _format_help(words: tuple[str, str], command: Command) -> str:
     lines = [f"usage of cursus-storage {words[0]} {words[1]}:"]
     for name, text in command.required_flags.items():
@@ -457,7 +463,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(words: list[str]) -> int:
     if len(words) == 1 and words[0] in {"-h", "--help", "help"}:
         _write_stdout(USAGE.encode())
-        _tell_terminal("To check a backup, run: cursus-storage backup validate --log-dir DIR")
+        _mention_added_commands()
         return DONE
     if words == ["--version"]:
         _write_stdout(f"cursus-storage, version {__version__}\n".encode())
@@ -466,6 +472,7 @@ def _run(words: list[str]) -> int:
     command = COMMANDS.get(name) if name is not None else None
     if name is None or command is None:
         _write_stderr(USAGE)
+        _mention_added_commands()
         return WRONG_USAGE
     try:
         arguments = parse_flags(words[2:], command.required_flags, command.switches)

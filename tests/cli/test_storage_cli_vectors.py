@@ -139,6 +139,16 @@ def test_log_directory_that_is_none(vector: dict[str, Any], run: Run, tmp_path: 
         assert catch_error_code(lambda path=path: LogDirectory.at(path)) == vector["code"]  # type: ignore[misc]
 
 
+@pytest.mark.parametrize("words", [["--help"], [], ["backup"]])
+def test_a_terminal_learns_of_the_commands_that_the_usage_lacks(
+    words: list[str], run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    _, out, err = run(*words)
+    assert out == (VECTORS["cli_usage"] if words == ["--help"] else "")
+    assert all(" ".join(name) in out + err for name in cli.COMMANDS)
+
+
 @for_each_vector("cli")
 def test_command_line(vector: dict[str, Any], run: Run) -> None:
     status, out, err = run(*vector["args"])

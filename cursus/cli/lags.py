@@ -17,7 +17,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from cursus.cli.group_status import fetch_group, fetch_groups, select_topics
-from cursus.cli.output import print_message, print_result
+from cursus.cli.output import confirm_on_terminal, print_message, print_result
 from cursus.cli.record_counts import count_records
 from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
@@ -210,8 +210,9 @@ def _rank(lag: int | None) -> int:
 def show_lags(rows: list[_Row]) -> None:
     """Print the lags as a table. An offset of 0 can mean that the group has never committed."""
     default_rows = [row for row in rows if row.get("group") == DEFAULT_GROUP]
-    # The broker registers this group by itself. Scripts rely on the order by lag.
-    if sys.stdout.isatty() and not any(row["offset"] or row["member"] for row in default_rows):
+    is_unused = default_rows and not any(row["offset"] or row["member"] for row in default_rows)
+    # Scripts rely on the order by lag.
+    if is_unused and sys.stdout.isatty():
         rows = sorted(rows, key=lambda row: row.get("group") == DEFAULT_GROUP)
     shown = [{**row, "offset": row["offset"] or "0 or none"} for row in rows]
     for row in shown:
@@ -219,3 +220,8 @@ def show_lags(rows: list[_Row]) -> None:
         if not row.pop("assignable"):
             row["offset"] = "never read"
     print_result(shown, as_json=False)
+    if is_unused:
+        confirm_on_terminal(
+            f"The broker has registered {DEFAULT_GROUP} by itself. "
+            "Ignore its lag unless a consumer uses it."
+        )

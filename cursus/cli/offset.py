@@ -83,9 +83,12 @@ def get(group: str | None, target: Target, as_json: bool) -> None:
       cursus offset get
 
     Without GROUP, each row begins with its group, and ends with the total lag of that group.
-    The group with the largest lag comes first, but a terminal shows an unused default-group last. A
-    warning lists the groups that have no rows. The exit code is 3 if the lag of a group cannot be
-    read, for example because you may not read its topic.
+    The group with the largest lag comes first. A warning lists the groups that have no rows. The
+    exit code is 3 if the lag of a group cannot be read, for example because you may not read its
+    topic.
+
+    The broker registers default-group by itself, for its first topic. Ignore the lag of that group
+    unless a consumer uses it. While it is unused, a terminal shows it last.
     """
     print_rows = partial(print_result, as_json=True) if as_json else show_lags
 

@@ -42,8 +42,12 @@ def test_the_largest_lag_comes_first(shop, cursus):
 
 def test_a_terminal_shows_an_unused_default_group_last(shop, cursus, monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    lines = cursus("offset", "get").out.splitlines()
-    assert [line.split()[0] for line in lines[-2:]] == [b"mail", b"default-group"]
+    result = cursus("offset", "get")
+    assert [line.split()[0] for line in result.out.splitlines()[-2:]] == [b"mail", b"default-group"]
+    assert "The broker has registered default-group by itself." in result.err
+    assert cursus("offset", "get", "mail").err == ""
+    cursus("consume", "bills", "--group", "default-group", "--commit", "--count", "1")
+    assert cursus("offset", "get").err == ""
 
 
 def test_the_lags_of_a_group_add_up(shop, cursus):

@@ -65,7 +65,7 @@ def keep_unmatched_segments(fs: FileSystem, log_dir: str) -> list[UnmatchedSegme
         segments = find_unmatched_segments(evidence, checked)
         if not segments and any(it.code == RECORD_CHANGED for it in checked.findings):
             raise KeepError(
-                "the changed records do not look like a mismatch of whole files, so no record was "
+                "the corrupt records do not look like a mismatch of whole files, so no record was "
                 "kept. Follow the steps of `inspect-db verdict`"
             )
         # The clearest case goes last, so that a run after an interruption still finds the others.
@@ -124,9 +124,9 @@ def _select(
             selected.append((ref, sorted(offsets)))
     if unmatched:
         raise KeepError(
-            f"{ref.topic}/{ref.partition} has no changed record at offset "
+            f"{ref.topic}/{ref.partition} has no corrupt record at offset "
             f"{min(it.start for it in unmatched)}, so no record was kept. "
-            "`inspect-db findings` lists the changed records"
+            "`inspect-db findings` lists the corrupt records"
         )
     return selected
 

@@ -39,11 +39,11 @@ def keep_record(
     offsets: tuple[str, ...],
     unmatched: bool = False,
 ) -> None:
-    """Let the broker serve a record that has changed on disk.
+    """Let the broker serve a corrupt record as it is.
 
-    Consumers then get the changed bytes. The command discards the checksum of only that record,
+    Consumers then get the corrupt bytes. The command discards the checksum of only that record,
     and you cannot undo that. So first run `inspect-db verdict` with your backups, which may have
-    the original. An OFFSET of the form FIRST-LAST means every changed record in that range.
+    the original. To keep every corrupt record in a range, write OFFSET as FIRST-LAST.
 
     Stop the broker first. Run the command as the broker's account or as root.
 
@@ -79,7 +79,7 @@ def _keep_offsets(log_dir: str, topic: str, partition: int, offsets: tuple[str, 
     if not (count := keep_records(real_file_system(), log_dir, topic, partition, wanted)):
         print_wrapped("Nothing to do: these offsets are already unchecked.")
         return
-    print_wrapped(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
+    print_wrapped(f"Kept {format_quantity(count, 'corrupt record')} of {topic}/{partition}.")
     print_wrapped(describe_keeping(topic))
     print_wrapped(_NEXT_STEP)
 

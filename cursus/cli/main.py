@@ -37,7 +37,7 @@ TASKS: Final = {
         "backup": "Back up a log directory, even while its broker runs.",
         "repair": "Put the originals of damaged records back from a copy.",
         "replace": "Restore a backup, or install a recovered log directory.",
-        "keep-record": "Let the broker serve a record that has changed on disk.",
+        "keep-record": "Let the broker serve a corrupt record as it is.",
     },
     "Advanced": {
         "restore": "Load salvaged records into a new broker.",

@@ -269,7 +269,7 @@ def _list_notes(plan: Plan) -> Iterator[str]:
     )
     if any(entry is None or entry.unchecked != () for entry in entries):
         yield (
-            "note: records without a checksum get one, even if they have changed before; only "
+            "note: records without a checksum get one, even if they are already corrupt; only "
             "`inspect-db recover` can keep them unchecked"
         )
     yield from (f"left out: {text}" for text in plan.left_out)

@@ -26,17 +26,22 @@ from cursus.replay.verdicts import startup_step_of_log
 
 #: What a broker logs at startup after the names of changed records.
 CHANGED_ADVICE: Final = (
-    "The broker does not serve a changed record, so consumers fail when they reach it. Run "
+    "The broker does not serve a corrupt record, so consumers fail when they reach it. Run "
     "`inspect-db verdict` with --config, and with --fill-from for each backup, and follow its steps"
 )
+#: People search their logs for this phrase.
+_HAS_CHANGED: Final = "has changed since it was written"
 #: Receives a batch, the state of each record, and the second of its append or else 0.
 VisitChecks = Callable[[RecordBatch, States, UInt64s], None]
 
 
 def describe_changed_record(topic: str, partition: int, offset: int) -> str:
-    """Name a changed record, for a finding or the error of a read."""
-    where = f"offset {offset} of topic {topic}, partition {partition},"
-    return f"the record at {where} has changed since it was written"
+    """Name a corrupt record, for the broker's log or the error of a read."""
+    return f"{_name_record(topic, partition, offset)} is corrupt: it {_HAS_CHANGED}"
+
+
+def _name_record(topic: str, partition: int, offset: int) -> str:
+    return f"the record at offset {offset} of topic {topic}, partition {partition},"
 
 
 def index_by_offset(findings: Iterable[Finding]) -> dict[int, Finding]:
@@ -152,8 +157,9 @@ class ChangedRecords:
         ref, step = self._ref, startup_step_of_log(self._ref.internal)
         place: dict[str, Any] = {"topic": ref.topic, "partition": ref.partition, "step": step}
         report = partial(finding, RECORD_CHANGED, ref.path, position=frame.position, **place)
+        # These messages do not say "corrupt", because digests and users' cases contain them.
         if (more := self._count - MAX_FINDINGS) > 0 and frame is self._frames[-1]:
             text = f"the file has {more:,} more changed records, from byte {frame.position} on"
             return report(message=text, repeated=more)
-        text = describe_changed_record(ref.topic, ref.partition, frame.offset)
+        text = f"{_name_record(ref.topic, ref.partition, frame.offset)} {_HAS_CHANGED}"
         return report(message=text, length=frame.length, offset=frame.offset)

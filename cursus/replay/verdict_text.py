@@ -65,7 +65,7 @@ DOUBTFUL: Final = (
 )
 CHANGED: Final = (
     "STARTS WITH DAMAGE",
-    "a broker starts, but does not serve records that have changed.",
+    "a broker starts, but does not serve corrupt records.",
 )
 _LEAVES_GAP: Final = (
     "STARTS WITH REPAIRS",
@@ -137,10 +137,10 @@ def describe_keeping(topic: str) -> str:
     """Say what follows from ``cursus keep-record`` in this topic."""
     if topic == layout.INTERNAL_TOPIC:
         return (
-            "The broker will trust the changed bytes, so a group may skip or reprocess records. "
+            "The broker will trust the corrupt bytes, so a group may skip or reprocess records. "
             "Check the groups with `cursus offset get` before you start their consumers."
         )
-    return "Consumers will get the changed bytes, without a warning."
+    return "Consumers will get the corrupt bytes, without a warning."
 
 
 def format_location(item: Finding, *, length: bool = True) -> str:

@@ -112,8 +112,8 @@ class Scrub:
         if replaced := [item for item in self.differences if item.replaced]:
             item = replaced[0]
             text = (
-                f"The record at offset {item.offset} of {item.topic}/{item.partition} has changed "
-                f"since {item.backup_path} was made"
+                f"The record at offset {item.offset} of {item.topic}/{item.partition} is corrupt: "
+                f"it has changed since {item.backup_path} was made"
             )
             yield text + _describe_more(len(replaced) - 1, "more record")
         if snapshots := self.snapshot_differences:

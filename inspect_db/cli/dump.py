@@ -44,8 +44,8 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
 
     FILE is a segment, offset index, journal, checkpoint, manifest or aggregate file. Each line of
     output has the byte position, the length and the fields of a record. `!` marks records that
-    brokers do not read, and `changed=True` those that do not match their checksums. FILE can be
-    inside an archive: logs.tar.gz/data/__topic_metadata.json.
+    brokers do not read, and `changed=True` marks corrupt records. FILE can be inside an archive:
+    logs.tar.gz/data/__topic_metadata.json.
 
     \b
     Example:

@@ -112,7 +112,7 @@ def command(
     if incomplete_tables := result.omissions:
         tables = format_quantity(len(incomplete_tables), "table")
         has_changes = any(item.code == "record_changed" for item in startup_check.findings)
-        problem = "has changed or is incomplete in" if has_changes else "is missing from"
+        problem = "is corrupt or incomplete in" if has_changes else "is missing from"
         print_message(f"note: data {problem} {tables}; see the table exports")
     if unreadable_files := result.unreadable_reason:
         raise Failure(f"the export is incomplete: {unreadable_files}")

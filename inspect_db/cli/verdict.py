@@ -66,7 +66,7 @@ def command(
     Exit codes:
       0  The broker starts and has nothing to repair.
       3  The broker repairs files and then starts.
-      4  The broker starts, but data is missing or a record has changed.
+      4  The broker starts, but data is missing or a record is corrupt.
       5  The broker will not start.
       6  Undetermined: you have no permission to read a file, a file kept
          changing, or you have passed only reports.

@@ -28,7 +28,7 @@ from inspect_db.check.transaction_text import describe_incomplete, summarize_inc
 
 MEASURES: Final[Mapping[str, str]] = {
     "destroyed": "records known to be lost",
-    "changed": "changed records that are left out",
+    "changed": "corrupt records that are left out",
     "left_out": "intact records that are not restored",
     "recoverable": "recoverable records",
     "possibly_missing": "records that may be lost",
@@ -53,7 +53,7 @@ _DEFAULT_SUBJECTS: Final = {
 #: The measures whose figures add up, with the words for their total.
 _TOTALS: Final = {
     "destroyed": "known to be lost",
-    "changed": "changed and left out",
+    "changed": "corrupt and left out",
     "left_out": "intact but not restored",
     "possibly_missing": "may be lost",
     "recoverable": "recoverable",

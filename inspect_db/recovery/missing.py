@@ -63,7 +63,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
     ]
     if changed:
         text = (
-            f"Left out {format_quantity(len(changed), 'changed record')}, because no copy matches "
+            f"Left out {format_quantity(len(changed), 'corrupt record')}, because no copy matches "
             "the checksum (saved in doubtful/). Later records now have lower offsets"
         )
         yield Missing("changed", len(changed), text, tuple(changed))

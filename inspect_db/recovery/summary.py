@@ -103,7 +103,7 @@ def _choose_headline(result: RecoveryReport) -> str:
     if all(item.kind == "differing" for item in result.missing):
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
     if all(item.kind == "changed" for item in result.missing):
-        return "RECOVERED, BUT RECORDS HAVE CHANGED"
+        return "RECOVERED, BUT RECORDS ARE CORRUPT"
     if all(item.kind in _OFFSET_KINDS for item in result.missing):
         return "RECOVERED, BUT CHECK THE CONSUMER OFFSETS"
     if any(item.kind in _CERTAIN_KINDS for item in result.missing):

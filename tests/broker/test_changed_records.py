@@ -71,7 +71,8 @@ def count_fetched(storage, offset, committed=True):
 
 
 def fails_at(offset):
-    return pytest.raises(StoreError, match=f"offset {offset} of topic t, partition 0, has changed")
+    text = "of topic t, partition 0, is corrupt: it has changed since it was written"
+    return pytest.raises(StoreError, match=f"offset {offset} {text}")
 
 
 @pytest.mark.parametrize("is_running", [False, True])

@@ -61,7 +61,7 @@ def test_only_one_guard_is_cleared_however_often_it_runs(tmp_path, compacted, gu
     expected = read_files(logs)
     old = expected[logs / CRC]
     expected[logs / CRC] = old[:guard] + bytes(4) + old[guard + 4 :]
-    for sentence in ("Consumers will get the changed bytes", "already unchecked"):
+    for sentence in ("Consumers will get the corrupt bytes", "already unchecked"):
         status, said = keep(logs, "orders 0 5")
         assert (status, sentence in said) == (0, True), said
         assert read_files(logs) == expected
@@ -72,9 +72,9 @@ def test_only_one_guard_is_cleared_however_often_it_runs(tmp_path, compacted, gu
 def test_a_refusal_changes_nothing(logs):
     before = read_files(logs)
     for arguments, expected, reason in [
-        ("orders 0 3 4", 1, "no changed record at offset 4"),
-        ("orders 0 8", 1, "no changed record at offset 8"),
-        ("orders 0 0-2", 1, "no changed record at offset 0"),
+        ("orders 0 3 4", 1, "no corrupt record at offset 4"),
+        ("orders 0 8", 1, "no corrupt record at offset 8"),
+        ("orders 0 0-2", 1, "no corrupt record at offset 0"),
         ("orders 1 3", 1, "no readable log of orders/1"),
         ("orders 0", 2, "pass either"),
         ("orders 0 3 --unmatched", 2, "pass either"),
@@ -118,7 +118,7 @@ def test_the_new_file_and_its_name_are_synced(logs):
 
 def test_a_range_keeps_more_records_than_the_findings_name(tmp_path):
     logs = make_store(tmp_path / "logs", 5006)
-    assert "Kept 2,500 changed records" in keep(logs, "orders 0 4-5003")[1]
+    assert "Kept 2,500 corrupt records" in keep(logs, "orders 0 4-5003")[1]
     assert list_changed(logs) == [3, 5005]
 
 

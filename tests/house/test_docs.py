@@ -86,8 +86,11 @@ def test_every_code_that_the_source_names_is_in_the_catalogue() -> None:
 
 
 def list_anchors(page: Path) -> set[str]:
-    headings = re.findall(r"^#+ (.*)", page.read_text("utf-8").lower(), re.M)
-    return {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
+    """Return the anchors of the headings, and those that renamed headings have kept."""
+    content = page.read_text("utf-8").lower()
+    headings = re.findall(r"^#+ (.*)", content, re.M)
+    kept = set(re.findall(r'<a id="([^"]+)">', content))
+    return kept | {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.name)
@@ -103,7 +106,8 @@ def test_the_sections_that_released_alerts_and_messages_cite_stay() -> None:
     cited = {
         "backup.md": {"checking-the-log-directory-every-night", "deleting-old-backups"},
         "running-a-broker.md": {"exempt-a-batch-job-or-an-abandoned-group"},
-        "rare-repairs.md": {"deliver-records-that-a-group-has-missed"},
+        "rare-repairs.md": {"deliver-records-that-a-group-has-missed", "keep-a-changed-record"},
+        "salvage-reference.md": {"changed-records"},
         "runbook.md": {
             "copy-a-deleted-file-before-the-stop",
             "look-in-lostfound",

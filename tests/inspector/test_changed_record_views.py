@@ -190,14 +190,14 @@ def test_pages_and_notes_say_changed(store, tmp_path, capsys):
     build(store, database := tmp_path / "a.db")
     site = Site({"a": database}, {"a": store})
     listed = site.page("/-/cursus/a/topic/orders/0/records")
-    marked = re.findall(r'href="([^"]+)">(\d+)</a> <span[^>]*>changed<', listed)
+    marked = re.findall(r'href="([^"]+)">(\d+)</a> <span[^>]*>corrupt<', listed)
     assert sorted(offset for _, offset in marked) == ["7", "9"]
     assert "any of its fields can be wrong" in site.page(marked[0][0])
     for page in ("", "/topics", "/topic/orders"):
-        assert "2 changed records" in site.page(f"/-/cursus/a{page}")
+        assert "2 corrupt records" in site.page(f"/-/cursus/a{page}")
     assert "is missing" not in site.page("/-/cursus/a") + site.page("/-/cursus/a/findings")
     notes = run(capsys, "query", database, "--sql", "select count(*) from records")[2]
-    assert "records have changed" in notes
+    assert "records are corrupt" in notes
     assert "may be missing" not in notes
 
 

@@ -31,10 +31,10 @@ class Commands(NamedTuple):
         """Yield the commands that apply."""
         if lacks_records and has_changes and self.for_missing != self.for_changed:
             yield f"Check the log directory with: {self.for_missing}"
-            yield f"To see which version of a changed record is right, run: {self.for_changed}"
+            yield f"To see which version of a corrupt record is right, run: {self.for_changed}"
             yield (
                 "Follow only the first command, because the second can give up missing records. If "
-                "the first keeps a changed record, it also says how to take the backup's version."
+                "the first keeps a corrupt record, it also says how to take the backup's version."
             )
         else:
             command = self.for_changed if has_changes else self.for_missing

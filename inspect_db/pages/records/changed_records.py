@@ -28,5 +28,5 @@ class RecordChanges:
     def label(self, file_id: int, position: int) -> str:
         """Return the label of a record. It is empty if no change is known."""
         if (file_id, position) in self._named:
-            return "changed"
-        return "may have changed" if position > self._unnamed_after.get(file_id, position) else ""
+            return "corrupt"
+        return "may be corrupt" if position > self._unnamed_after.get(file_id, position) else ""

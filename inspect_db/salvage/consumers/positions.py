@@ -268,7 +268,7 @@ class _OffsetsPartition:
         record = next((_decode_record(record) for _, record in following), None)
         text = f"{self._name} has lost {format_range('offset', first, last)}"
         if first in self._log.changed:
-            text = f"{self._name} has a changed record at offset {first}"
+            text = f"{self._name} has a corrupt record at offset {first}"
         return _Hole(text, last_offset=last, next_record_time=record.timestamp if record else None)
 
     def _is_end_unknown(self) -> bool:

@@ -51,7 +51,7 @@ def list_unknowable(evidence: Evidence) -> Iterator[str]:
     if not any(entry.kind is FileKind.HWM for entry in evidence.entries):
         yield (
             "the old release kept no checkpoints, so records that a segment has lost at its end, "
-            "or changed bytes inside a value, leave no trace"
+            "or corrupt bytes inside a value, leave no trace"
         )
 
 

@@ -72,7 +72,7 @@ def test_a_slow_consumer_gets_its_buffered_records_before_the_error(tmp_path, op
             assert consumer.get(timeout=10).value == b"one"
             time.sleep(0.1)  # the next fetch fails meanwhile
             assert consumer.get(timeout=10).value == b"two"
-            with pytest.raises(BrokerFailed, match="offset 2 of topic t, partition 0, has changed"):
+            with pytest.raises(BrokerFailed, match="offset 2 of topic t, partition 0, is corrupt"):
                 consumer.get(timeout=10)
 
 

@@ -60,7 +60,7 @@ def test_the_verdict_names_them_and_calls_none_gone(site, show, topic):
     text = show()
     assert f"2 records have changed on disk: {topic}/0 at offset 3, {topic}/0 at offset 8." in text
     assert re.search(r"checksums cover (\d+) of \1 records", text)
-    assert re.search(f"{topic}/0 +changed records that are left out +2", text)
+    assert re.search(f"{topic}/0 +corrupt records that are left out +2", text)
     assert ("leaves out 2 later events" in text) == (topic == "carts")
     text = text.replace("--allow-missing", "").replace("Keep the events after a lost one", "")
     assert not re.search("missing|lost", text), text
@@ -93,7 +93,7 @@ def test_keeping_is_not_offered_for_an_event_with_a_changed_version(site, show):
     wrong = encode_frame(replace(event, aggregate_version=66))
     change(site, "carts", path.read_bytes()[start:stop], wrong)
     text = show()
-    assert "leaves out 1 changed record" in text
+    assert "leaves out 1 corrupt record" in text
     assert "goes back from version 5 to 1" in text
     assert "keep-record" not in text
 

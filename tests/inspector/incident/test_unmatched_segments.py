@@ -196,7 +196,7 @@ def test_keeping_spares_the_checksums_that_a_recovery_needs(tmp_path, ask):
     verdict = ask(logs, backup)
     assert "confirms the checksums of 1 other segment" in verdict["way_out"][-1]["text"]
     keep, _ = get_choices(verdict)
-    assert "Kept 30 changed records of first/1" in CliRunner().invoke(main, keep.split()[1:]).output
+    assert "Kept 30 corrupt records of first/1" in CliRunner().invoke(main, keep.split()[1:]).output
     assert "were edited or replaced" in ask(logs, backup)["incidents"][0]["text"]
 
 

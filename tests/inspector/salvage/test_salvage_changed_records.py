@@ -146,7 +146,7 @@ def test_without_a_copy_only_that_offset_of_a_compacted_log_is_left_out(logs, tm
     change(logs, b"price-4")
     assert run(["salvage", str(logs), "-o", str(tmp_path / "saved")]) == 3
     text = " ".join("".join(capsys.readouterr()).split())
-    assert "Left out 1 changed record of prices/0" in text
+    assert "Left out 1 corrupt record of prices/0" in text
     assert "lost" not in text
     report, values = save(logs)
     assert values == without("price-4")
@@ -215,7 +215,7 @@ def test_a_recovery_keeps_records_unchecked_at_their_new_offsets(logs, tmp_path,
     locate(logs, b"b2")[0].with_suffix(".crc").unlink()
     new = tmp_path / "new"
     assert run(["recover", str(logs), "-o", str(new), "--allow-missing"]) == 0
-    assert "Left out 2 changed records" in capsys.readouterr().out
+    assert "Left out 2 corrupt records" in capsys.readouterr().out
     assert not any(second for _, second, _ in read_slots(new, layout.INTERNAL_TOPIC))
     report, values = save(new)
     assert values == without("ride-10") | {"carts": ["a1", "b1", "b2"]}

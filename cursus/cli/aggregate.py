@@ -225,7 +225,10 @@ def version(topic: str, key: str, target: Target) -> None:
 @_topic_and_key
 @click.argument("value", required=False)
 @click.option(
-    "--version", type=_VERSION, metavar="N", help="With VALUE: the last event that it includes."
+    "--version",
+    type=_VERSION,
+    metavar="N",
+    help="With VALUE: the version of the last event in the snapshot.",
 )
 @target_options
 @json_option

@@ -184,18 +184,19 @@ def produce(
     it has read. A second signal ends it immediately.
 
     Only the line feed is removed from each line. The CR of a Windows line end stays in the value,
-    and a byte order mark in the first record. The command warns of both. To drop them, pipe the
-    input through `dos2unix`.
+    and a byte order mark stays in the first record. The command warns of both. To drop them, pipe
+    the input through `dos2unix`.
 
     With --jsonl, the command stops before an event if its aggregate has a different event with that
     version. This check can take one request for each aggregate. If the topic's ACL does not let you
-    read, the command only warns. It also only warns if an earlier line has that version, as in a
-    copy of a topic in which a writer has lost a race. The aggregate then keeps the first event.
+    read, the command only warns. If two lines of the input have the same version, the command warns
+    and sends both, and the aggregate keeps the first event. You can therefore copy a topic in which
+    two writers have appended the same version.
 
-    The exit code is 1 after a stop at an event or if the broker rejected records, 3 if the outcome
-    of some records is unknown, and 128 plus the signal number after a signal. In these cases, the
-    command prints how many records were accepted, and the line from which to continue. With
-    `--acks 0`, the broker sends no response, so the exit code can be 0 although it rejected
+    The exit code is 1 if an event's version was taken or the broker rejected records, 3 if the
+    outcome of some records is unknown, and 128 plus the signal number after a signal. In these
+    cases, the command prints how many records were accepted, and the line from which to continue.
+    With `--acks 0`, the broker sends no response, so the exit code can be 0 although it rejected
     records.
     """
     if topic is None and not jsonl:

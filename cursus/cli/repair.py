@@ -57,9 +57,10 @@ def repair(
 ) -> None:
     """Put the originals of damaged records back from a copy, and keep all offsets.
 
-    A record comes back only if it matches the checksum that DIR has for its offset. Nothing changes
-    unless that cures all damage, apart from gaps. Without --execute, the broker can keep running.
-    With it, stop the broker first, and run the command as the broker's account or as root.
+    The command replaces a corrupt or lost record only if the copy matches the checksum that DIR has
+    for that offset. It changes nothing unless it can repair all damage, apart from gaps in the
+    offsets. Without --execute, the broker can keep running. With --execute, stop the broker first,
+    and run the command as the broker's account or as root.
 
     \b
     Examples:

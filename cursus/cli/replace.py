@@ -60,8 +60,8 @@ def replace(
     """Restore a backup, or install a directory that `inspect-db recover` built.
 
     Stop the broker first. The command moves the current files of DIR to ARCHIVE, and then copies
-    SOURCE into DIR. It deletes nothing that is not in ARCHIVE, and does not change SOURCE. Run it
-    as the broker's account or as root.
+    SOURCE into DIR. No file is deleted before it is in ARCHIVE, and SOURCE stays as it is. Run the
+    command as the broker's account or as root.
 
     \b
     Example:

@@ -391,8 +391,8 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
     Example:
       cursus topic delete bills
 
-    If the topic is already gone, this deletes the groups that it has left behind. Such groups
-    prevent you from creating a topic with the same name.
+    If the topic is already gone, the command deletes the groups that it has left behind. Such
+    groups prevent you from creating a topic with the same name.
     """
     from cursus.client import NotFound
 

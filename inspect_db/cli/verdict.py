@@ -53,9 +53,9 @@ def command(
     """Check whether a broker would start on LOG_DIR.
 
     Run this command first if something is wrong. It says what happened, counts the records that
-    would be lost or redelivered, and prints the recovery steps that lose the fewest. It changes
-    nothing. LOG_DIR can also be a tar or zip archive, JSON reports of `cursus-storage`, or a
-    database.
+    would be lost or redelivered, and prints the recovery steps that lose the fewest records. It
+    changes nothing. LOG_DIR can also be a tar or zip archive, JSON reports of `cursus-storage`, or
+    a database.
 
     \b
     Examples:

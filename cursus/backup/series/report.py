@@ -171,7 +171,7 @@ def format_refused_series(new: Member, checks: Sequence[Check]) -> Iterator[str]
 def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[str]:
     """Yield what the backups of the old series could still restore, and the command for that."""
     if found == Restorable():
-        yield "A recovery with the old backups would bring back no record."
+        yield "The comparison with the old backups found no record to restore."
         return
     if found is None:
         yield "The old backups could not be compared, so they may have records that are missing."
@@ -217,7 +217,7 @@ def format_new_series(
     if moved:
         backups = format_quantity(moved, "old backup")
         yield f"Moved {backups} to {old_series}."
-        yield "No run deletes that directory."
+        yield "Delete that directory yourself when you no longer need it."
 
 
 def format_finished_change(old_series: Path) -> str:

@@ -148,10 +148,10 @@ def pass_a_night(guest: Guest) -> None:
 STAGES = (
     start_the_shipped_unit,
     copy_before_a_planned_stop,
+    pass_a_night,  # the next stage raises the copier's priority, which would starve the backup
     update_without_logging,
     restart_the_broker,
     unmount_the_disk,
-    pass_a_night,
 )
 
 

@@ -155,7 +155,9 @@ def report_startup(plan: Plan) -> None:
     if changed := [item for item in losses if item.code == RECORD_CHANGED]:
         examples = [*map(_describe_finding, changed[:_MAX_EXAMPLES])]
         found = "\n".join(_format_examples(RECORD_CHANGED, examples, len(changed)))
-        _logger.error("the broker has started, but data is corrupt\n%s\n%s", found, CHANGED_ADVICE)
+        _logger.error(
+            "the broker has started, but records are corrupt\n%s\n%s", found, CHANGED_ADVICE
+        )
     if losses := [item for item in losses if item.code != RECORD_CHANGED]:
         _logger.warning("%s", "\n".join(_format_losses(plan, losses)))
     elif plan.openings and not plan.holds_nothing and _logger.isEnabledFor(logging.INFO):

@@ -3,7 +3,7 @@
 Every command that reads evidence calls :func:`open_source`, and gets a :class:`Source` of one kind:
 
 =================  ======================================================================
-``directory``      a log directory, on disk or at any depth of a tar or zip archive
+``directory``      a log directory: on disk, in a tar or zip archive, or in a regression case
 ``incremental``    a log directory in an incremental archive, which omits some of its files
 ``topic``          the directory of one topic, on disk or in an archive
 ``reports``        JSON reports of ``cursus-storage``: files, or a directory or archive
@@ -39,7 +39,7 @@ from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure, MachineFailure
-from inspect_db.sources import folders, split_archives
+from inspect_db.sources import cases, folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
 
@@ -136,6 +136,8 @@ def open_cached_source(user_path: str) -> Source:
 def _recognise_source(candidate: Candidate, stack: ExitStack) -> Source:
     """Recognise the evidence at ``candidate``, descending into archives and directories."""
     location = candidate.location
+    if candidate.archive is None and (case := cases.find_case(location.path)):
+        return cases.unpack_case(case, location.name, stack)
     if not os.path.isfile(location.path):
         try:
             source_or_inner = folders.find_source(candidate)

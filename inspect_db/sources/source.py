@@ -28,9 +28,10 @@ PLAIN_TAR: Final = (
 class Source:
     """An input whose kind is known, and the location at which a command can read it.
 
-    ``archive`` is the user's archive, if the evidence comes from one, and ``reports`` the content
-    of JSON reports. For the directory of one topic, ``topic_only_error`` is the message of commands
-    that need a whole log directory, and ``enclosing_log_dir`` is the one around it, if any.
+    ``archive`` is the user's archive or regression case, if the evidence was unpacked from one,
+    and ``reports`` the content of JSON reports. For the directory of one topic,
+    ``topic_only_error`` is the message of commands that need a whole log directory, and
+    ``enclosing_log_dir`` is the one around it, if any.
     ``is_uncompressed_tar`` means that the warning about an archive without a checksum applies.
     """
 

@@ -1,0 +1,60 @@
+"""Open the directory of a regression case as the log directory that it stores.
+
+The stored files are not enough: ``case.json`` adds what Git cannot store, such as pipes and file
+modes. So a case is unpacked like an archive. It also has the time and the settings that its
+expected values assume.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from cursus import layout
+from cursus.evidence.fs.location import Location
+from inspect_db.failure import MachineFailure
+from inspect_db.sources.source import Source
+
+if TYPE_CHECKING:
+    from inspect_db.fixtures.case import Fixture
+
+
+def find_case(path: str) -> Fixture | None:
+    """Load the case in the directory ``path``, or return ``None``. Raises :class:`Failure`."""
+    # This test comes first, because every command calls it, and the imports below are slow.
+    if not os.path.isfile(os.path.join(path, "case.json")):
+        return None
+    from pathlib import Path
+
+    from inspect_db.fixtures.case import ARCHIVE, FOLDER, load
+
+    folder = Path(path)
+    has_data = any(os.path.exists(folder / name) for name in (FOLDER, ARCHIVE))
+    # A log directory can have a stray case.json, and a topic can have any name.
+    return load(folder) if has_data and not os.path.lexists(folder / layout.MANIFEST) else None
+
+
+def unpack_case(case: Fixture, name: str, stack: ExitStack) -> Source:
+    """Build the log directory of a case in a private directory, which ``stack`` removes."""
+    import logging
+    import tempfile
+    from pathlib import Path
+
+    from inspect_db.fixtures.tree import enforce_file_modes
+    from inspect_db.fixtures.unpack import materialise
+    from inspect_db.sources.extract import private_folder
+
+    logger = logging.getLogger("inspect_db.sources")
+    try:
+        # Unlike ``private_folder``, this also removes a directory without permissions.
+        scratch = tempfile.TemporaryDirectory(dir=stack.enter_context(private_folder()))
+        target = Path(stack.enter_context(scratch))
+        log_dir = materialise(case, target, lambda text: logger.warning("warning: %s", text))
+    except OSError as error:
+        raise MachineFailure(f"{name} cannot be unpacked: {error}") from None
+    # Root must not read what the case makes unreadable. Other cases leave root its rights, which
+    # the command may need for its output.
+    if any(step["op"] == "chmod" for step in case.case.get("material", {}).get("prepare", ())):
+        stack.enter_context(enforce_file_modes())
+    return Source("directory", Location(str(log_dir), name), archive=name)

@@ -35,8 +35,8 @@ def command() -> None:
 
     \b
     Examples:
-      inspect-db fixture new /var/lib/cursus lost-commits
-      inspect-db fixture check fixtures
+      inspect-db fixture new /var/lib/cursus lost-commits --into cases
+      inspect-db fixture check cases
     """
 
 
@@ -56,14 +56,13 @@ def command() -> None:
 @click.option(
     "--reduce",
     is_flag=True,
-    help="Remove as much data as possible. The case keeps its verdict, its first blocking problem "
-    "and one fault of each incident, and gets no new error.",
+    help="Shrink the directory while it still fails in the same way.",
 )
 @click.option(
     "--keep-sql",
     multiple=True,
     metavar="SQL",
-    help="Record the rows of this statement in case.json, and let --reduce keep them. "
+    help="Expect the rows of this statement or named query, and keep them despite --reduce. "
     "Can be repeated.",
 )
 @click.option(
@@ -72,12 +71,13 @@ def command() -> None:
     show_default=True,
     metavar="SECONDS",
     type=click.IntRange(1, 10**6),
-    help="Stop the search of --reduce after this time.",
+    help="Stop --reduce after this time, and keep the smallest result so far.",
 )
 @click.option(
     "--redact",
     is_flag=True,
-    help="Replace payloads, keys and metadata with random text, and list what remains.",
+    help="Replace payloads, keys and metadata with random text. case.json lists the names that "
+    "remain.",
 )
 @as_of_option
 @config_option
@@ -102,8 +102,8 @@ def new(
 
     \b
     Examples:
-      inspect-db fixture new /var/lib/cursus lost-commits --reduce --redact
-      inspect-db fixture new logs losses --reduce --keep-sql "select cause from offset_losses"
+      inspect-db fixture new /var/lib/cursus lost-commits --into cases --reduce --redact
+      inspect-db fixture new logs losses --into cases --reduce --keep-sql offset_losses
     """
     from inspect_db.check import judgement
     from inspect_db.fixtures import capture
@@ -139,23 +139,23 @@ def new(
 @click.option(
     "--update",
     is_flag=True,
-    help="Show the differences, and rewrite the expected values that differ.",
+    help="Rewrite the expected values that differ, and add those that are missing.",
 )
 def check(directory: str, as_json: bool, update: bool) -> int:
     """Run every regression case in DIR, at any depth.
 
-    The default is fixtures, where `fixture new` puts cases.
+    DIR defaults to fixtures, where `fixture new` puts a case unless you pass --into.
 
     Each case is examined in a fresh copy and compared with its case.json. A draft fails until you
     have reviewed it.
 
-    With --update, a case that was rewritten counts as passed. Drafts, and cases whose files have
-    changed or are missing, are not rewritten and still fail.
+    With --update, an updated case counts as passed. A draft is never updated, and neither is a case
+    whose stored files were edited or lost.
 
     \b
     Examples:
-      inspect-db fixture check fixtures
-      inspect-db fixture check fixtures/lost-commits --update
+      inspect-db fixture check cases
+      inspect-db fixture check cases/lost-commits --update
 
     The exit code is 0 if all cases pass, and 1 otherwise.
     """

@@ -159,8 +159,9 @@ def check(directory: str, as_json: bool, update: bool) -> int:
 
     The exit code is 0 if all cases pass, and 1 otherwise.
     """
-    from inspect_db.fixtures import case, runner
+    from inspect_db.fixtures import runner
     from inspect_db.fixtures import update as updating
+    from inspect_db.sources.cases import case
 
     outcomes = []
     root = Path(directory)

@@ -37,8 +37,8 @@ INSPECTOR = sorted((ROOT / "inspect_db").glob("**/*.py"))
 OTHER_FILES = {
     "inspect_db/cli/bootstrap_plan.py": "an earlier file of expectations",
     "inspect_db/cli/program.py": "/dev/null, in place of a closed stdout",
-    "inspect_db/fixtures/case.py": "the folders of cases",
-    "inspect_db/fixtures/unpack.py": "the files of a case",
+    "inspect_db/sources/cases/case.py": "the folders of cases",
+    "inspect_db/sources/cases/unpack.py": "the files of a case",
     "inspect_db/fixtures/pack.py": "the case that is being written",
     "inspect_db/fixtures/legacy_facts.py": "the copy of a case",
     "inspect_db/fixtures/oracle.py": "its own copies of the files",

@@ -10,11 +10,11 @@ from support.sync_watch import SyncWatch
 import inspect_db
 from cursus import layout
 from inspect_db.bootstrap.cutover import RecoveryPaths
-from inspect_db.fixtures.case import replace_case
 from inspect_db.fleet import exports, tables
 from inspect_db.load import BuildOptions
 from inspect_db.recovery import finalise, work_dir
 from inspect_db.salvage.writing import output
+from inspect_db.sources.cases.case import replace_case
 
 SMALL = "zero-tail-of-three-bytes"
 

@@ -15,7 +15,7 @@ from support.released_databases import DAMAGED, SCHEMAS, released_database
 import inspect_db
 from inspect_db.cli.program import cli
 from inspect_db.failure import Failure
-from inspect_db.fixtures.tree import enforce_file_modes
+from inspect_db.sources.cases.tree import enforce_file_modes
 
 DEPLOYS = """
 create table deploys (id integer primary key, version text collate nocase, at text, key integer);

@@ -3,6 +3,10 @@
 The stored files are not enough: ``case.json`` adds what Git cannot store, such as pipes and file
 modes. So a case is unpacked like an archive. It also has the time and the settings that its
 expected values assume.
+
+``case`` reads ``case.json``, and ``case_schema`` checks its form. ``unpack`` builds the copy, and
+``file_list`` verifies it. ``tree`` reads and writes sparse files. ``inspect_db.fixtures`` creates
+and runs cases.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from inspect_db.failure import MachineFailure
 from inspect_db.sources.source import Source
 
 if TYPE_CHECKING:
-    from inspect_db.fixtures.case import Fixture
+    from inspect_db.sources.cases.case import Fixture
 
 
 def find_case(path: str) -> Fixture | None:
@@ -27,7 +31,7 @@ def find_case(path: str) -> Fixture | None:
         return None
     from pathlib import Path
 
-    from inspect_db.fixtures.case import ARCHIVE, FOLDER, load
+    from inspect_db.sources.cases.case import ARCHIVE, FOLDER, load
 
     folder = Path(path)
     has_data = any(os.path.exists(folder / name) for name in (FOLDER, ARCHIVE))
@@ -41,8 +45,8 @@ def unpack_case(case: Fixture, name: str, stack: ExitStack) -> Source:
     import tempfile
     from pathlib import Path
 
-    from inspect_db.fixtures.tree import enforce_file_modes
-    from inspect_db.fixtures.unpack import materialise
+    from inspect_db.sources.cases.tree import enforce_file_modes
+    from inspect_db.sources.cases.unpack import materialise
     from inspect_db.sources.extract import private_folder
 
     logger = logging.getLogger("inspect_db.sources")

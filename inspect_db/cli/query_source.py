@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 
 import apsw
 
-from cursus.formats import timestamps
 from inspect_db import sources
 from inspect_db.cli.output import print_message
 from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
+from inspect_db.sources.cases import choose_time_and_config
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.notes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import AnyQuery, open_for_queries
@@ -78,10 +77,12 @@ class QuerySource(ExitStack):
             what = "a temporary database with payloads" if with_payloads else "a temporary database"
             print_message(f"building {what}; `inspect-db build` creates a permanent one")
         path = os.path.join(self.enter_context(private_folder()), "temporary.db")
-        now = timestamps.from_unix_ns(time.time_ns())
+        as_of, config = choose_time_and_config(source.name)
         payload_bytes = MAX_STORED_PAYLOAD_BYTES if with_payloads else 0
         try:
-            options = BuildOptions(now, payload_bytes=payload_bytes, history=self._history)
+            options = BuildOptions(
+                as_of, payload_bytes=payload_bytes, config=config, history=self._history
+            )
             result = build(source, path, options)
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None

@@ -14,14 +14,12 @@ import os
 import re
 import socket
 import sqlite3
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from cursus.console.display import safe_text
-from cursus.formats import timestamps
 from cursus.replay.partial import REPORTS
 from cursus.system import UNIX
 from inspect_db import sources
@@ -74,13 +72,15 @@ def open_or_build(
 
 def _build_temporary(source: sources.Source, history: Sequence[str], stack: ExitStack) -> str:
     from inspect_db.load import BuildError, BuildOptions, build
+    from inspect_db.sources.cases import choose_time_and_config
     from inspect_db.sources.extract import private_folder
 
     # Datasette puts the name of the file into every URL.
     stem = os.path.basename(source.archive or source.name).lstrip(".").partition(".")[0]
     name = re.sub(r"[^A-Za-z0-9-]+", "-", stem)[:60].strip("-") or "evidence"
     path = os.path.join(stack.enter_context(private_folder()), f"{name}.db")
-    options = BuildOptions(timestamps.from_unix_ns(time.time_ns()), history=tuple(history))
+    as_of, config = choose_time_and_config(source.name)
+    options = BuildOptions(as_of, config=config, history=tuple(history))
     try:
         for note in build(source, path, options).notes:
             logging.getLogger("inspect_db.database").warning("%s", safe_text(note))

@@ -12,11 +12,14 @@ and runs cases.
 from __future__ import annotations
 
 import os
+import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from cursus import layout
 from cursus.evidence.fs.location import Location
+from cursus.formats import timestamps
+from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import MachineFailure
 from inspect_db.sources.source import Source
 
@@ -37,6 +40,13 @@ def find_case(path: str) -> Fixture | None:
     has_data = any(os.path.exists(folder / name) for name in (FOLDER, ARCHIVE))
     # A log directory can have a stray case.json, and a topic can have any name.
     return load(folder) if has_data and not os.path.lexists(folder / layout.MANIFEST) else None
+
+
+def choose_time_and_config(path: str | None) -> tuple[int, StartupConfig]:
+    """Return the time and settings of the case at ``path``, or else now and the defaults."""
+    if path and (case := find_case(path)):
+        return case.as_of, case.config
+    return timestamps.from_unix_ns(time.time_ns()), StartupConfig()
 
 
 def unpack_case(case: Fixture, name: str, stack: ExitStack) -> Source:

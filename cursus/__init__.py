@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.32.0"
+__version__ = "0.33.0"
 
 #: The public names of the official client, grouped by the module that defines them in this project.
 _NAMES = {

@@ -17,10 +17,11 @@ import venv
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-#: Together, these tests use every dependency.
+#: Together, these tests use every dependency, and run every named query.
 SMOKE = (
     "tests/released",
     "tests/inspector/cli/test_terminal.py",
+    "tests/inspector/sql/test_every_query.py",
     "tests/inspector/test_opened.py",
     "tests/server/monitoring/test_health.py",
     "tests/server/monitoring/test_metrics.py",

@@ -50,9 +50,9 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import end_comments, tokens_of
+from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.qualified_names import redirect_to_view
-from inspect_db.sql.quoted_names import notes_on_quoted_names
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "

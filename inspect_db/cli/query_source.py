@@ -19,7 +19,7 @@ from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
 from inspect_db.sources.cases import choose_time_and_config
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.notes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
+from inspect_db.sql.notes.causes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import AnyQuery, open_for_queries
 
 

@@ -23,9 +23,9 @@ from inspect_db.datasette.request_state import (
     memory_budget,
 )
 from inspect_db.sql.lexer import column_keys
+from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.qualified_names import redirect_to_view
-from inspect_db.sql.quoted_names import notes_on_quoted_names
 from inspect_db.sql.search import SearchResult
 
 #: What a number, and each row, counts towards the memory limits in a long download.

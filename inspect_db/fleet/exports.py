@@ -36,7 +36,7 @@ from inspect_db.db.database import read_connection
 from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.gaps import find_gaps, summarise_gaps
+from inspect_db.sql.notes.gaps import find_gaps, summarise_gaps
 
 #: This subdirectory identifies an export directory.
 _MARKER_DIRECTORY: Final = "exports"

@@ -27,8 +27,8 @@ from inspect_db.fleet.columns import list_column_types
 from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.lexer import words_of
+from inspect_db.sql.notes.record_times import describe_untimed, may_filter_by_time
 from inspect_db.sql.parameters import STORED_TIME_ADVICE, compares_time_forms
-from inspect_db.sql.record_times import describe_untimed, may_filter_by_time
 from inspect_db.sql.scope import read_statement_scope
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.

@@ -32,7 +32,7 @@ from inspect_db.fleet.columns import (
     list_exported_tables,
 )
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
-from inspect_db.sql.gaps import Gap, summarise_gaps
+from inspect_db.sql.notes.gaps import Gap, summarise_gaps
 
 #: Rows are written when they take this much memory.
 GROUP_BYTES: Final = 48 << 20

@@ -20,7 +20,7 @@ missing optional parameter is null. The value of a ``[database]`` parameter is t
 database. In SQL, the name of the parameter is the schema name of this database. ``needs`` names
 data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
 ``records``, if it did not store the result, or their ``metadata``, which it never has. ``if commits
-are missing`` is part of the note that the result gets after compaction (see ``table_limits``).
+are missing`` is part of the note that the result gets after compaction (see the package ``notes``).
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
 of :mod:`inspect_db.schema`. If our code builds on a part of the statement, ``/*<*/`` and ``/*>*/``
 enclose that *fragment*. Users do not see these marks.

@@ -39,9 +39,10 @@ from inspect_db.db.database import NO_TEMPORARY_SPACE
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
-from inspect_db.sql import checks, name_lookup, notes
+from inspect_db.sql import checks, name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
+from inspect_db.sql.notes import causes
 from inspect_db.sql.payload_scan import JOURNAL, LOGS, Chunk, ChunkReader, TextFilter
 from inspect_db.sql.python_values import CollectionText, NumberText
 from inspect_db.values import SqlName, SqlValue, from_name, name_bytes, to_sql_name
@@ -110,7 +111,7 @@ def run_search(
         query, values, messages = checks.validate_query(
             connection, query, arguments, escaped=escaped
         )
-        messages += notes.notes_on_query(connection, query, values)
+        messages += causes.notes_on_query(connection, query, values)
         chunks = ChunkReader(
             connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, row_filter
         )
@@ -144,7 +145,7 @@ def run_search(
         search.copy_candidates(row_limit, started + seconds)
         result = search.run_query(values)
     gaps = tuple(search.iter_notes())
-    messages += [*gaps, *notes.notes_on_query(connection, query, values)]
+    messages += [*gaps, *causes.notes_on_query(connection, query, values)]
     return SearchResult(
         _result_columns(query),
         result,
@@ -376,7 +377,7 @@ class _Search:
         if chunks.reader is None:
             yield from filter(
                 None,
-                [notes.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
+                [causes.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
             )
         for file_id, count in list(self._unsearched_counts.items())[:_MAX_LISTED_FILES]:
             error = self._read_errors[file_id]

@@ -15,7 +15,7 @@ from inspect_db.failure import Failure
 from inspect_db.files.inventory import reference_inventory
 from inspect_db.pages import read_if_available
 from inspect_db.pages.storage import inventory
-from inspect_db.sql import notes
+from inspect_db.sql.notes import causes
 
 
 def show_inventory(page: Page) -> Any:
@@ -23,7 +23,7 @@ def show_inventory(page: Page) -> Any:
         page.connection, page.list_options, may_list_files=page.may_view_optional_tables
     )
     unread_folder_notes = (
-        read_if_available(lambda: notes.notes_on_unread_folders(page.connection))
+        read_if_available(lambda: causes.notes_on_unread_folders(page.connection))
         if page.may_view_optional_tables
         else None
     )

@@ -17,7 +17,7 @@ from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
-from inspect_db.sql.table_limits import REMOVED_RECORDS
+from inspect_db.sql.notes.table_limits import REMOVED_RECORDS
 from inspect_db.values import SIGNED_MAX
 
 

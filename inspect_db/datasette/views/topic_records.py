@@ -16,7 +16,7 @@ from inspect_db.pages.time_span import parse_time_span
 from inspect_db.pages.topic_records.listing import list_topic_records, resolve_typed_values
 from inspect_db.pages.topic_records.record_statement import RecordFilter, write_count_statement
 from inspect_db.pages.topic_records.topic_log import TopicLog
-from inspect_db.sql.notes import notes_on_table
+from inspect_db.sql.notes.causes import notes_on_table
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
 from inspect_db.values import to_sql_number

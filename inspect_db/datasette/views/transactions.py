@@ -9,9 +9,9 @@ from inspect_db.datasette.responses import (
 )
 from inspect_db.datasette.views.records import parse_payload_format
 from inspect_db.pages import transactions
+from inspect_db.sql.notes.table_limits import REWRITTEN_JOURNAL
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
-from inspect_db.sql.table_limits import REWRITTEN_JOURNAL
 
 
 def show_transactions(page: Page) -> Any:

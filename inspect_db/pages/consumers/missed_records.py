@@ -22,8 +22,9 @@ from typing import Final
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.schema import expand
-from inspect_db.sql import checks, limit_notes
+from inspect_db.sql import checks
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.notes import query_checks
 from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name, to_sql_number
 
 #: A user who may not view these tables gets the page without this section.
@@ -125,7 +126,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
         "unassigned": {"partitions": len(unassigned_counts), "records": sum(unassigned_counts)}
         if unassigned_counts
         else None,
-        "notes": list(limit_notes.notes_on_gaps(connection, query, values)),
+        "notes": list(query_checks.notes_on_gaps(connection, query, values)),
         **steps,
         "possibly_missed": possibly_missed[:LIST_LIMIT],
         "possibly_missed_total": len(possibly_missed),

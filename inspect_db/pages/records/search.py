@@ -34,11 +34,11 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.records import group_starts, payloads, staged_records
 from inspect_db.schema.coverage import why_no_staged_records
-from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
-from inspect_db.sql.notes import notes_on_losses, notes_on_unread_folders
-from inspect_db.sql.table_limits import IncompleteNote
+from inspect_db.sql.notes import query_checks
+from inspect_db.sql.notes.causes import notes_on_losses, notes_on_unread_folders
+from inspect_db.sql.notes.table_limits import IncompleteNote
 from inspect_db.values import to_sql_name, to_sql_number
 
 #: Each query stops after this many rows.
@@ -194,7 +194,7 @@ def _list_loss_notes(connection: SqlConnection) -> Iterator[str]:
     yield from notes_on_losses(connection)
     for query in ("payload_search", _JOURNAL_QUERY):
         # The page has a section for the hits in orphans, so it needs no note on them.
-        notes = limit_notes.notes_on_missing_rows(connection, query, {})
+        notes = query_checks.notes_on_missing_rows(connection, query, {})
         yield from (note for note in notes if isinstance(note, IncompleteNote))
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, read_if_available
 from inspect_db.pages.time_span import TimeSpan
-from inspect_db.sql import record_times
+from inspect_db.sql.notes import record_times
 from inspect_db.values import SqlName, SqlNumber
 
 RUNS_BY_SECOND: Final = "_record_runs indexed by _record_runs_by_second"

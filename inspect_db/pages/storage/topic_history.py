@@ -18,8 +18,9 @@ from typing import Final
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.pages.consumers.groups import MAX_PARTITIONS
-from inspect_db.sql import checks, limit_notes
+from inspect_db.sql import checks
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.notes import query_checks
 from inspect_db.values import SqlName, to_sql_name
 
 #: A user who may not view these tables gets the page without the history.
@@ -60,7 +61,7 @@ def read_history(connection: SqlConnection, topic: SqlName) -> JsonObject:
             item | _parse_offsets(item["stood_at"] or "") for item in ended[-LIST_LIMIT:]
         ],
         "ended_groups_total": len(ended),
-        "notes": limit_notes.notes_on_missing_rows(connection, query.name, values),
+        "notes": query_checks.notes_on_missing_rows(connection, query.name, values),
     }
 
 

@@ -13,7 +13,7 @@ from support.released_databases import STORED
 
 import inspect_db
 from inspect_db.datasette.filters import render_note
-from inspect_db.sql.table_limits import HistoryNote, IncompleteNote, fold_unrelated_notes
+from inspect_db.sql.notes.table_limits import HistoryNote, IncompleteNote, fold_unrelated_notes
 
 FIRST = 'group "<b>" has a long name, which fills the first sentence.'
 MORE = "More follows. " * 8 + "That is all."

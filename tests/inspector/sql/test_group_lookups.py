@@ -7,8 +7,8 @@ import pytest
 from support.database_help import database_of
 
 from inspect_db.pages.consumers.stalls import list_stalls
+from inspect_db.sql.notes.table_limits import MISSING_COMMITS
 from inspect_db.sql.scope import Scope
-from inspect_db.sql.table_limits import MISSING_COMMITS
 
 ADD_10000_GROUPS = """
 insert into group_lives (group_name, epoch, state, commits)

@@ -17,8 +17,8 @@ from support.growing_stores import SHAPES, Store
 from inspect_db.pages.storage import topic_history
 from inspect_db.schema import schema_objects
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.sql.single_query_notes import build_uncommitted_sql
-from inspect_db.sql.table_limits import LIMITS, MISSING_COMMITS_IN_CHART
+from inspect_db.sql.notes.single_queries import build_uncommitted_sql
+from inspect_db.sql.notes.table_limits import LIMITS, MISSING_COMMITS_IN_CHART
 
 pytestmark = pytest.mark.slow
 

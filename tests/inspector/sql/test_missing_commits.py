@@ -6,8 +6,8 @@ from support import database_help as help_
 from support.sent_evidence import run_inspector
 
 from inspect_db.sql.catalogue import get
+from inspect_db.sql.notes.table_limits import MISSING_COMMITS
 from inspect_db.sql.scope import read_query_scope
-from inspect_db.sql.table_limits import MISSING_COMMITS
 
 
 def note(rows, query, given):

@@ -9,8 +9,8 @@ from support import database_help as help_
 
 import inspect_db
 from inspect_db.schema import schema_objects
+from inspect_db.sql.notes.table_limits import LIMITS
 from inspect_db.sql.scope import read_statement_scope
-from inspect_db.sql.table_limits import LIMITS
 
 #: For each field of a scope, its column and three tables. All also have the column ``revision``
 #: in the model below.

@@ -1,7 +1,7 @@
 """Write the notes that belong to one named query, or to a few, such as that of ``offsets_at``.
 
-Nothing here asks which query has run. The registry in :mod:`inspect_db.sql.limit_notes` says which
-query gets which note, and in which order. ``values`` are the values of that query's parameters.
+Nothing here asks which query has run. The registry in ``query_checks`` says which query gets which
+note, and in which order. ``values`` are the values of that query's parameters.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection, expand
-from inspect_db.sql import notes
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.sql.table_limits import IncompleteNote
+from inspect_db.sql.notes import causes
+from inspect_db.sql.notes.table_limits import IncompleteNote
 from inspect_db.values import SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
@@ -106,12 +106,12 @@ def notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[str
         )
     if absent_groups:
         messages.append(
-            f"the result leaves out {notes.format_groups(absent_groups)}, which had no "
+            f"the result leaves out {causes.format_groups(absent_groups)}, which had no "
             "current registration or commit at that time. See the query group_lives."
         )
     if unknown_groups:
         messages.append(
-            f"the result leaves out {notes.format_groups(unknown_groups)}, which may have had "
+            f"the result leaves out {causes.format_groups(unknown_groups)}, which may have had "
             "offsets at that time. The registrations and commits that would show this are no "
             "longer on disk."
         )

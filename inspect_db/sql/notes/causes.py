@@ -5,7 +5,7 @@ A query can succeed and still mislead. If the build stored only the first 100 by
 such cause, and returns sentences to show with the result: the build omitted data, data is lost, or
 the result has records that no consumer receives.
 
-For a built-in query, the front ends call :func:`notes_on_query`, and ``limit_notes`` calls the
+For a built-in query, the front ends call :func:`notes_on_query`, and ``query_checks`` calls the
 functions for particular queries. For a user's SQL, the front ends call :func:`notes_on_statement`
 and :func:`notes_on_escapes`. These do not parse the SQL, but look for tables and columns among its
 lower-case tokens (``words``). ``table_limits`` and ``gaps`` know what each table can lack, and the
@@ -31,12 +31,12 @@ from cursus.replay.finding_limits import format_names
 from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
-from inspect_db.sql import gaps, record_times
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
+from inspect_db.sql.notes import gaps, record_times
+from inspect_db.sql.notes.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.sql.scope import EVERYTHING, Scope
-from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.sql.user_tables import is_foreign
 from inspect_db.values import SqlValue, from_name
 
@@ -599,7 +599,7 @@ def _describe_long_payloads(
     return f"at least {text}" if count == count_limit else text
 
 
-#: The parts of :func:`notes_on_statement`. Like ``limit_notes.CHECKS``, they are separate for a
+#: The parts of :func:`notes_on_statement`. Like ``query_checks.CHECKS``, they are separate for a
 #: front end with permissions per table.
 STATEMENT_CHECKS: Final[tuple[StatementCheck, ...]] = (
     _notes_on_build,

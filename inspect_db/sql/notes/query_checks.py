@@ -7,9 +7,9 @@ calls all of :data:`CHECKS` with the query and its parameter ``values``. Each ch
 cause, and returns nothing if that does not apply.
 
 A new query is covered through its parameter ``limit``, and through the damage to the tables that it
-reads. For compaction, retention and the like, list it in :mod:`inspect_db.sql.table_limits`. A note
-that only this query needs goes into :mod:`inspect_db.sql.single_query_notes`, and gets an entry in
-the registry at the end of this module. The checks themselves name no query.
+reads. For compaction, retention and the like, list it in ``table_limits``. A note that only this
+query needs goes into ``single_queries``, and gets an entry in the registry at the end of this
+module. The checks themselves name no query.
 
 A page that shows the rows of a query calls :func:`notes_on_missing_rows`.
 """
@@ -23,13 +23,14 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from inspect_db.schema import SqlConnection
-from inspect_db.sql import notes, record_times, single_query_notes, stuck_groups
+from inspect_db.sql import stuck_groups
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
+from inspect_db.sql.notes import causes, record_times, single_queries
+from inspect_db.sql.notes.single_queries import Values
+from inspect_db.sql.notes.table_limits import LIMITS, HistoryNote, IncompleteNote, Limit
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import read_query_scope
-from inspect_db.sql.single_query_notes import Values
-from inspect_db.sql.table_limits import LIMITS, HistoryNote, IncompleteNote, Limit
 from inspect_db.values import SIGNED_MAX
 
 Check = Callable[[SqlConnection, NamedQuery, Values], tuple[str, ...]]
@@ -103,12 +104,12 @@ def _notes_on_damage(
     scope = read_query_scope(values)
     tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
     tables_read.extend(("main", table) for table in also_reads)
-    losses_already_noted = has_note_on_losses and notes.notes_on_losses(connection, scope.topic)
+    losses_already_noted = has_note_on_losses and causes.notes_on_losses(connection, scope.topic)
     tables_by_schema = {
         schema: frozenset(table for owner, table in tables_read if owner == schema)
         for schema, _ in tables_read
     }
-    return notes.notes_on_damage(
+    return causes.notes_on_damage(
         connection,
         tables_by_schema,
         scope,
@@ -154,10 +155,10 @@ _PLAIN_LISTS: Final = ("offset_history", "timeline")
 _ROW_LIMIT_CHECK: Final = _choose_by_query(
     {
         "keys_with_most_versions": partial(
-            _notes_on_row_limit, unlimited_sql=single_query_notes.ALL_KEYS_SQL
+            _notes_on_row_limit, unlimited_sql=single_queries.ALL_KEYS_SQL
         ),
         "largest_records": partial(
-            _notes_on_row_limit, if_all_rows_fit=single_query_notes.notes_on_unlisted_records
+            _notes_on_row_limit, if_all_rows_fit=single_queries.notes_on_unlisted_records
         ),
     },
     otherwise=_notes_on_row_limit,
@@ -175,34 +176,35 @@ _TABLE_LIMIT_CHECKS: Final = tuple(
 )
 _UNRECORDED_CHECK: Final = _choose_by_query(
     {
-        "forward_steps": _always_return(single_query_notes.RESET_LOOKS_LIKE_PROGRESS),
-        "never_received": _always_return(single_query_notes.RESET_MAY_HAVE_SKIPPED),
-        "topic_history": _always_return(single_query_notes.DELETIONS_CAN_BE_MISSING),
+        "forward_steps": _always_return(single_queries.RESET_LOOKS_LIKE_PROGRESS),
+        "never_received": _always_return(single_queries.RESET_MAY_HAVE_SKIPPED),
+        "topic_history": _always_return(single_queries.DELETIONS_CAN_BE_MISSING),
     },
     otherwise=_always_return(),
 )
 #: The checks are separate so that a front end with permissions per table can run each on its own:
 #: they read tables that the query itself does not.
 CHECKS: Final[tuple[Check, ...]] = (
-    _only_for(_SEARCHES, lambda rows, values: notes.notes_on_losses(rows, values.get("topic"))),
+    _only_for(_SEARCHES, lambda rows, values: causes.notes_on_losses(rows, values.get("topic"))),
     _only_for(
         f"{_SEARCHES} orphan_contents orphan_directories copies",
-        lambda rows, _: notes.notes_on_unread_folders(rows),
+        lambda rows, _: causes.notes_on_unread_folders(rows),
     ),
     _only_for("stalled_partitions", stuck_groups.notes_on_silent_groups),
-    _only_for("timeline written_between", single_query_notes.notes_on_reversed_span),
+    _only_for("timeline written_between", single_queries.notes_on_reversed_span),
     _ROW_LIMIT_CHECK,
     _GAPS_CHECK,
     *_TABLE_LIMIT_CHECKS,
-    _only_for("payload_search", single_query_notes.notes_on_unsearched),
+    _only_for("payload_search", single_queries.notes_on_unsearched),
     _only_for(
         "written_between",
         lambda rows, values: record_times.notes_on_untimed(rows, values.get("topic")),
     ),
-    _only_for("unread", single_query_notes.notes_on_unassigned),
-    _only_for("offsets_at", single_query_notes.notes_on_uncommitted),
+    _only_for("unread", single_queries.notes_on_unassigned),
+    _only_for("offsets_at", single_queries.notes_on_uncommitted),
     _only_for(
-        "offset_losses", lambda rows, values: notes.notes_on_older_losses(rows, values.get("group"))
+        "offset_losses",
+        lambda rows, values: causes.notes_on_older_losses(rows, values.get("group")),
     ),
     _UNRECORDED_CHECK,
 )

@@ -11,8 +11,8 @@ from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
+from inspect_db.sql.notes.table_limits import IncompleteNote
 from inspect_db.sql.scope import LISTED
-from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import SqlValue, from_name
 
 _FIRST_SCHEMA: Final = 12

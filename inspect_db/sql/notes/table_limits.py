@@ -2,7 +2,7 @@
 
 Compaction removes old commits, so ``offset_history`` can lack rows. Each such :class:`Limit` lists
 the tables and the named queries that it affects, and :data:`LIMITS` has them all. A page takes the
-limits of the query that it shows. Damage is the subject of :mod:`inspect_db.sql.gaps`.
+limits of the query that it shows. Damage is the subject of :mod:`inspect_db.sql.notes.gaps`.
 
 A limit's SQL selects the affected groups or topics. It keeps to the :class:`Scope` that was asked
 about, whose fields are its parameters, and leaves out those for which the files rule a loss out.

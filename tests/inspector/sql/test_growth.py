@@ -128,7 +128,7 @@ def list_statements():
         for field, topic in product(("sql", "end_sql"), (None, "orders")):
             if "group" in limit.text and (sql := getattr(limit, field)):
                 name = f"{field} of limit {number} for {topic}: {limit.text}"
-                statements[name] = sql.format("main", prefix=""), scope | {"topic": topic}
+                statements[name] = sql.format(schema="main", prefix=""), scope | {"topic": topic}
     for name, query in named_queries().items():
         given = {it.name: ARGUMENTS[it.name] for it in query.parameters}
         required = {it.name: given[it.name] for it in query.parameters if it.required}

@@ -1,0 +1,10 @@
+-- For a row of `gaps`: can its group have passed lost records, or is that unknown? Only where
+-- records are gone does it matter when a group passed them.
+not exists (
+    select 1 from "{schema}".consumer_groups as g
+    where g.group_name = gaps.group_name and not (
+        epoch is not 1 or g.topic glob '*[*?]*'
+        or exists (select 1 from "{schema}".partitions where topic = g.topic and base_offset > 0)
+        or exists (select 1 from "{schema}".damage where topic = g.topic)
+    )
+)

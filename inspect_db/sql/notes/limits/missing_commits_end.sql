@@ -1,0 +1,3 @@
+-- The time after which nothing is missing for the groups of missing_commits.sql.
+select @include(sql/notes/limits, _last_end.sql)
+from (@include(sql/notes/limits, _history_gaps.sql)) as gaps

@@ -1,0 +1,5 @@
+-- The topics that lack earlier records.
+with candidates as (
+    select topic, declared, lifecycle_epoch, marker_epoch from "{schema}".topics
+)
+@include(sql/notes/limits, _shortened_topics.sql)

@@ -13,7 +13,9 @@ All of these must hold. Otherwise the old backup is used and reported like any o
 * The successor is intact, has a recovery's records, and belongs to the directory's history.
 * The old backup does not belong to that history.
 * The recovery's records have the keys and values of the old backup. So it is not from another
-  cluster.
+  cluster. The partitions vote on this, and more than half must agree, because some topics may have
+  been deleted or truncated since. A partition that is compacted, or has none of the recovery's
+  records, votes only if all are like that.
 * The old backup is older than the recovery. So it is not from a broker that went on running beside
   the recovered one. File times can show that. If they are lost, the recovery must have restored the
   backup's last records.
@@ -90,6 +92,7 @@ def _can_be_successor(plan: Plan) -> bool:
 
 
 def _supersedes(successor: Comparison, old: Comparison) -> bool:
+    """Test those conditions in the docstring of this module that compare the two backups."""
     if not begins_after(successor.backup.plan, old.backup.plan):
         return False
     if not (old.plan.holds_nothing or _is_only_successor_related(successor, old)):
@@ -99,9 +102,7 @@ def _supersedes(successor: Comparison, old: Comparison) -> bool:
         for key, partition in old.backup.plan.partitions.items()
         if key[0] != layout.INTERNAL_TOPIC and partition.log.record_count
     ]
-    # Some topics may have been deleted, truncated or compacted since, or their records expired.
-    comparable = [it for it in logs if it.restored_end and not it.is_compacted] or logs
-    if 2 * sum(it.has_common_records for it in comparable) <= len(comparable):
+    if not _do_most_logs_match(logs):
         return False
     recovered_at = min(_list_times(successor.backup.plan))
     last_written = max(_list_times(old.backup.plan), default=timestamps.ZERO)
@@ -111,6 +112,12 @@ def _supersedes(successor: Comparison, old: Comparison) -> bool:
     if has_real_times and changed_at < recovered_at and _has_first_commits(successor.backup.plan):
         return True
     return _has_restored_last_records(logs)
+
+
+def _do_most_logs_match(logs: Sequence[_RestoredLog]) -> bool:
+    # Some topics may have been deleted, truncated or compacted since, or their records expired.
+    comparable = [it for it in logs if it.restored_end and not it.is_compacted] or logs
+    return 2 * sum(it.has_common_records for it in comparable) > len(comparable)
 
 
 def _list_times(plan: Plan) -> Iterator[int]:

@@ -78,6 +78,15 @@ def choose_references(
 
     One that was damaged since stays a reference, because only it has the newest records. The last
     one that is still good then follows it, and so do the damaged ones in between.
+
+    For example, these are the references on Saturday, if Thursday's backup was the last to pass::
+
+        Monday   Tuesday   Wednesday   Thursday   Friday      references
+        good     good      good        good       suspect     Thursday
+        good     good      damaged     good       suspect     Thursday
+        good     good      damaged     damaged    suspect     Thursday, Tuesday, Wednesday
+
+    If the clock of the first row has jumped back to Tuesday noon, they are Thursday and Tuesday.
     """
     good = select(earlier, Grade.GOOD)
     once_good = sorted([*good, *select(earlier, Grade.DAMAGED)])

@@ -61,6 +61,11 @@ class _Event(NamedTuple):
     content: EventContent
 
 
+class _SavedAggregate(NamedTuple):
+    partition: int
+    last_version: int
+
+
 class _Topic:
     """What the command knows about the aggregates of one event topic."""
 
@@ -146,12 +151,16 @@ class _Renumberer:
     """Gives the events of one topic the versions that follow the saved ones.
 
     The last versions come from the salvage, because an interrupted run has raised the broker's.
+
+    Suppose that the salvage has the versions 1 to 5 of an aggregate, and the input has 1 to 3. The
+    *shift* is then 5, and the input becomes 6 to 8. With ``--skip-saved``, if the first two events
+    of the input equal the saved ones, they keep their versions. The shift is then 3, so that the
+    third event becomes version 6.
     """
 
     def __init__(self, topic: _Topic, options: Renumbering) -> None:
         self._topic, self._options = topic, options
-        #: The partition and the last version of each saved aggregate.
-        self._saved: dict[bytes, tuple[int, int]] = {}
+        self._saved: dict[bytes, _SavedAggregate] = {}
         self._input_versions: dict[bytes, int] = {}
         #: What to add to the versions of an aggregate, from its first new event on.
         self._shifts: dict[bytes, int] = {}
@@ -167,7 +176,9 @@ class _Renumberer:
         for log in logs:
             log.is_event_sourced = True
             versions = await log.scan((), no_progress)
-            self._saved.update((key, (log.partition, it)) for key, it in versions.items())
+            self._saved.update(
+                (key, _SavedAggregate(log.partition, it)) for key, it in versions.items()
+            )
         last_records = [
             LastRecord(name, log.partition, log.record_count - 1, log.last_digest)
             for log in logs
@@ -177,17 +188,17 @@ class _Renumberer:
             text = f"{name} lacks the records of {salvage.directory}, so restore them first"
             raise LineRefusedError(f"{text}. {MERGE_EVENTS_ADVICE}")
 
-    def look_up(self, key: bytes) -> tuple[int, int]:
+    def look_up(self, key: bytes) -> _SavedAggregate:
         """Return the partition of an aggregate, and its last saved version."""
         # The producer's choice would be wrong in a topic that has grown, or uses round robin.
-        return self._saved.get(key) or (fnv1a64(key) % self._topic.partitions, 0)
+        return self._saved.get(key) or _SavedAggregate(fnv1a64(key) % self._topic.partitions, 0)
 
     async def renumber(self, events: list[_Event]) -> list[_Event]:
         """Return the events with their new versions, without those that repeat a version."""
         saved = await self._topic.read_stored(
             it
             for it in events
-            if it.key not in self._shifts and it.version <= self.look_up(it.key)[1]
+            if it.key not in self._shifts and it.version <= self.look_up(it.key).last_version
         )
         result = []
         for event in events:
@@ -200,7 +211,7 @@ class _Renumberer:
             if key not in self._shifts:
                 is_saved = saved.get((key, version)) == content
                 if not (is_saved and self._options.skips_saved):
-                    self._shifts[key] = self.look_up(key)[1] - previous
+                    self._shifts[key] = self.look_up(key).last_version - previous
                     if is_saved:
                         self._keys_with_saved_start.append(key)
             result.append(event._replace(version=version + self._shifts.get(key, 0)))
@@ -299,7 +310,8 @@ class EventChecker:
                 lines = {number: item for number, item in lines.items() if number < line}
                 break
         for topic in stored:
-            topic.expected_end += sum(1 for it in lines.values() if it and it[2] == topic.name)
+            topic_names = (name for _, _, name, _, _ in filter(None, lines.values()))
+            topic.expected_end += sum(name == topic.name for name in topic_names)
         return list(lines.values()), conflict
 
     async def _find_events(self, lines: _Lines) -> dict[_Topic, list[_Event]]:
@@ -325,7 +337,7 @@ class EventChecker:
                 value, _, name, _, extras = item
                 assert extras is not None
                 extras = replace(extras, aggregate_version=renumbered[line].version)
-                lines[line] = value, key, name, renumberer.look_up(key)[0], extras
+                lines[line] = value, key, name, renumberer.look_up(key).partition, extras
         return list(renumbered.values())
 
     async def confirm(self) -> None:

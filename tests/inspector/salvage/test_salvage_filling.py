@@ -254,10 +254,20 @@ def test_without_a_neighbour_another_partition_or_the_definition_shows_the_same_
     assert (values, report.losses) == ({"one": ["v0"], "two": ["v0", "v1"]}, ())
 
 
-def read_last_prices(logs):
-    path = logs.parent / "saved" / "prices-0.jsonl"
-    lines = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
-    return {line.get("key"): line["value"] for line in lines}
+def read_remaining_values(live, ledger):
+    """The acknowledged values of each topic that the undamaged directory ``live`` still has."""
+    with BlockingRuntime.start(str(live)):
+        pass  # a start completes the commits that the workload has left unfinished
+    acknowledged = {value for _topic, _partition, _key, value, _version in ledger}
+    return {
+        topic: [
+            record.payload.decode()
+            for path in sorted(live.glob(f"{topic}/*.log"))
+            for _, _, record in read_frames(path)
+            if record.payload in acknowledged
+        ]
+        for topic in history.TOPICS
+    }
 
 
 @pytest.mark.slow
@@ -269,8 +279,6 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
     for files, path in zip([*lived.copies, lived.files], copies, strict=True):
         history.put(files, path)
     history.put(lived.files, logs := tmp_path / "logs")
-    _, wanted = save(logs)
-    prices = read_last_prices(logs)
     for topic in ("clicks", "prices", "orders", "carts"):
         paths = [it for it in sorted(logs.glob(f"{topic}/*.log")) if it.stat().st_size]
         if not paths:
@@ -282,25 +290,14 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
             start, end, _ = rng.choice(list(read_frames(path)))
             zero(path, start, end - start + 40)
     report, values = save(logs, *copies[1:])
-    for topic in ("clicks", "orders", "carts"):
-        # A copy fills nothing without a shared record, and then the salvage must say so.
-        assert values[topic] == wanted[topic] or not (
-            values[topic] or get_partition(report, topic).complete
-        )
-    if values["prices"] or get_partition(report, "prices").complete:
-        # An old value can come back if only a later copy has the value that replaced it.
-        assert [it for it in values["prices"] if it in wanted["prices"]] == wanted["prices"]
-        assert read_last_prices(logs) == prices
-        assert (
-            values["prices"] == wanted["prices"] or len(get_partition(report, "prices").filled) > 1
-        )
-    # Most workloads end with a kill or an unfinished commit, so a lost end stays in doubt.
-    problems = (text for item in report.partitions for text in item.problems)
-    # It can also look like a copy of a running broker, in which any log may be stale.
-    reasons = ("because the broker was not stopped cleanly", "from different points in time")
-    doubts = [text for text in problems if any(reason in text for reason in reasons)]
-    losses = {item.topic for item in report.partitions if item.shows_loss(doubts)}
-    assert {topic for topic in losses if values[topic]} <= {"prices"}
+    assert values == read_remaining_values(tmp_path / "live", lived.ledger)
+    # In a compacted log, the damage can make a gap that compaction has left look like a loss.
+    incomplete = {
+        it.topic
+        for it in report.partitions
+        if it.has_certain_loss or it.doubtful or it.unresolved_differences or it.skipped
+    }
+    assert incomplete <= {"prices"}
 
 
 def test_a_topic_keeps_the_partitions_that_an_older_manifest_lacks(logs):

@@ -13,13 +13,13 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.partition.fetch import fetch
 from cursus.formats.record import Record, decode
 
-#: Directories with transactions on which a broker starts.
-WITH_TRANSACTIONS = [
-    "commit-lost-by-producers",
-    "open-transaction-without-journal",
-    "shop-healthy",
-    "small-healthy",
-]
+#: Directories with transactions on which a broker starts, and their committed records.
+WITH_TRANSACTIONS = {
+    "commit-lost-by-producers": 0,  # only the journal has its records
+    "open-transaction-without-journal": 1,
+    "shop-healthy": 52_100,
+    "small-healthy": 2_544,
+}
 
 
 def received(log_dir):
@@ -53,6 +53,7 @@ def test_the_view_has_what_a_broker_sends(name, tmp_path):
     listed = help_.rows(tmp_path / "a.db", sql)
     ends = "select topic, partition, log_end from partitions"
     end = {row[:2]: row[2] or 0 for row in help_.rows(tmp_path / "a.db", ends)}
+    assert len(listed) == WITH_TRANSACTIONS[name]
     sent = received(log_dir)
     # Records that the broker appends at startup are not in the log yet.
     assert sorted(listed) == sorted(it for it in sent if it[2] < end.get(it[:2], 0))

@@ -58,7 +58,7 @@ def test_commits_of_an_earlier_life_are_no_loss(renew, tmp_path):
 
 
 @pytest.mark.parametrize(("brief", "names"), [(10**18, ['"teller" epoch 0']), (0, [])])
-def test_only_a_brief_successor_proves_the_life_of_the_first_commit(
+def test_a_lost_first_commit_is_reported_only_if_the_next_transaction_was_brief(
     brief, names, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(topic_lives, "_BRIEF", brief)

@@ -343,7 +343,7 @@ def notes_on_damage(
 ) -> tuple[str, ...]:
     """The notes on data that a statement would have read, but that is lost or unreadable.
 
-    Changed records get a note of their own, because their rows are there.
+    Corrupt records get a note of their own, because their rows are there.
     """
     messages = []
     for schema, tables in tables_by_schema.items():

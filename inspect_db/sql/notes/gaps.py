@@ -94,7 +94,7 @@ class Gap:
 
     ``is_unreadable`` is set if the data may well exist, but could not be read. ``topic`` is set if
     the problem is in the directory of one topic. ``is_changed`` is set if the rows are there, but
-    come from a changed record.
+    come from a corrupt record.
     """
 
     tables: Tables

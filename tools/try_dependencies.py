@@ -27,6 +27,8 @@ SMOKE = (
     "tests/server/monitoring/test_metrics.py",
     "tests/wire/test_compression.py",
 )
+#: The imitations of macOS and Windows read the stubs that come with mypy.
+TEST_TOOLS = ("pytest", "hypothesis", "mypy")
 
 
 def main() -> int:
@@ -34,7 +36,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("versions", choices=["lowest", "newest"])
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    wanted = [*project["dependencies"], *project["optional-dependencies"]["serve"]]
+    extras = project["optional-dependencies"]
+    wanted = [*project["dependencies"], *extras["serve"], *extras["fleet"]]
     if parser.parse_args().versions == "lowest":
         wanted = [item.replace(">=", "==") for item in wanted]
     with tempfile.TemporaryDirectory(prefix="cursus-") as folder:
@@ -48,8 +51,7 @@ def main() -> int:
                 "--no-compile",
                 "-e",
                 ".",
-                "pytest",
-                "hypothesis",
+                *TEST_TOOLS,
                 *wanted,
             ],
             [*pip, "freeze", "--exclude-editable"],

@@ -159,7 +159,9 @@ _AUTHORIZATION: Final = {
     "NOT_AUTHORIZED_FOR_OPERATION": "The principal lacks the permission for this command.",
     "NOT_AUTHORIZED_FOR_PARTITION": "The broker does not lead this partition.",
     "NOT_AUTHORIZED_FOR_TOPIC": "The policy of the topic does not admit the principal.",
-    "authentication_failed": "The principal or the token is wrong.",
+    "authentication_failed": (
+        "The principal or the token is wrong, or the broker has no logins (enable_sasl is off)."
+    ),
     "authentication_required": "The connection must log in before this command.",
     "internal_auth_not_configured": "The brokers of the cluster have no common token.",
     "internal_batch_requires_token_wrapper": "An internal batch came without its token.",

@@ -255,8 +255,9 @@ files as a crash or as retention: records above the last high-watermark checkpoi
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
 with `--fill-from`.
 
-`CursusRecordChanged` fires when the broker finds a corrupt record, which does not match its checksum, whether
-at startup, in a read or in a compaction. It also fires when a read or a compaction meets an
+`CursusRecordChanged` fires when the broker finds a corrupt record, which does not match its
+checksum, whether at startup, in a read or in a compaction.
+It also fires when a read or a compaction meets an
 unreadable record: one with a wrong length or offset, one that cannot be decoded, or one whose file
 ends inside it. The broker logs each place once.
 A record that is damaged after it was read is usually found by the nightly backup. So is

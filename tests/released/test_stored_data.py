@@ -7,6 +7,7 @@ import hashlib
 import json
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,9 @@ from support.archives import unpack_tar
 from support.warm_commands import warm_commands
 
 import inspect_db
+from cursus.backup.live import health
 from cursus.backup.live.directory import CopyDirectory
+from cursus.backup.live.startup_check import read_scans
 from cursus.backup.live.state import State, read_document
 from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
@@ -236,6 +239,35 @@ def test_a_live_copy_keeps_its_state_and_its_refusal_and_is_restored(release, tm
     command = [warm_commands() / "cursus", *words, "--archive", "old", "--execute"]
     subprocess.run(command, cwd=tmp_path, check=True)
     with BlockingRuntime.start(str(tmp_path / "live/logs")) as runtime:
+        assert parcels(runtime.storage) == PARCELS
+
+
+@releases_with("restore.tar.xz")  # the first release that has it also saves these two files
+@pytest.mark.slow
+def test_a_live_copy_keeps_its_scans_and_its_interval(release, tmp_path, monkeypatch):
+    unpack_tar(HERE / release / "live.tar.xz", tmp_path)
+    copy = tmp_path / "live/copy"
+    scan = read_scans(copy / "current")["parcels/partition_0_segment_00000000000000000000.log"]
+    assert (scan.first_offset, scan.last_offset, scan.record_count) == (0, 1, 2)
+    updated = health.read_update_time(copy)
+    for minutes, is_stale in ((119, False), (121, True)):  # it was updated with --every 1h
+        monkeypatch.setattr(time, "time", lambda minutes=minutes: updated + 60 * minutes)
+        assert health.is_stale(copy) == is_stale
+
+
+@releases_with("restore.tar.xz")
+@pytest.mark.slow
+def test_a_restored_directory_and_its_database_keep_the_restore(release, tmp_path):
+    unpack_tar(HERE / release / "restore.tar.xz", tmp_path)
+    folder = tmp_path / "restore"
+    line = json.loads((folder / "logs/restores+history.jsonl").read_bytes())
+    inspect_db.build(folder / "logs", folder / "new.db")
+    sql = "select substr(restored_at, 1, 19), substr(went_back_to, 1, 19), archive from restores"
+    expected = (line["restored_at"][:19], line["went_back_to"][:19], "/srv/cursus/restore/old")
+    for name in ("restored.db", "new.db"):
+        with inspect_db.open(folder / name) as database:
+            assert database.sql(sql).rows == [expected]
+    with BlockingRuntime.start(str(folder / "logs")) as runtime:
         assert parcels(runtime.storage) == PARCELS
 
 

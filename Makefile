@@ -123,8 +123,8 @@ coverage:
 	@echo "$$($(TRACED)/bin/coverage report --format total) % of the lines ran."
 
 # How many of 100 wrong conditions and deleted calls the fast tests catch, in a copy of the checkout.
-# MUTANTS="--seed 2 --count 200" draws others, MUTANTS=--syncs deletes each sync in turn, and
-# MUTANTS=--help lists the options.
+# MUTANTS="--seed 2 --count 200" draws others, MUTANTS="--since main" draws from new code,
+# MUTANTS=--syncs deletes each sync in turn, and MUTANTS=--help lists the options.
 mutants: MUTATING := $(abspath $(VENV))/mutants
 mutants:
 	@$(MAKE) --no-print-directory setup VENV=$(MUTATING)

@@ -8,6 +8,7 @@ import re
 import sys
 import tomllib
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -17,6 +18,7 @@ import pytest
 from mutants.draw import Mutant, draw_mutants, list_sync_mutants
 from mutants.runner import replace_source, run_tests
 
+#: The tests of the core rules. With ``--since``, a mutant can be anywhere, so all fast tests count.
 TESTS = (
     "tests/broker",
     "tests/storage",
@@ -141,9 +143,9 @@ class Measurement:
         return "caught", f"{test.nodeid} {result}."
 
 
-def measure_mutants(mutants: list[Mutant], budget: float) -> int:
+def measure_mutants(mutants: list[Mutant], tests: Sequence[str], budget: float) -> int:
     # Pytest would rewrite the assertions of the product too, which `replace_source` cannot match.
-    arguments = [*TESTS, "-m", "not slow", "--assert=plain", "--tb=no", "-qq"]
+    arguments = [*tests, "-m", "not slow", "--assert=plain", "--tb=no", "-qq"]
     return pytest.main(arguments, plugins=[Measurement(mutants, budget)])
 
 
@@ -154,15 +156,18 @@ def main() -> int:
     parser.add_argument("--count", type=int, help="default: 100, or all with --syncs")
     parser.add_argument("--budget", type=float, default=20, help="seconds of tests for a mutant")
     parser.add_argument("--only", default="", help="draw only where PATH:FUNCTION has this text")
-    parser.add_argument("--syncs", action="store_true", help="delete each call that syncs, in turn")
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--since", metavar="REV", help="draw from the lines changed since REV")
+    scope.add_argument("--syncs", action="store_true", help="delete each call that syncs, in turn")
     options = parser.parse_args()
     if Path.cwd().parts[-2:] != ("build", "mutants"):
         parser.error("this program changes source files; `make mutants` runs it on a copy")
-    mutants = list_sync_mutants() if options.syncs else draw_mutants(options.seed)
+    mutants = list_sync_mutants() if options.syncs else draw_mutants(options.seed, options.since)
     mutants = [m for m in mutants if options.only in f"{m.path}:{m.function}"]
     count = options.count or (len(mutants) if options.syncs else 100)
     print(f"Drawing from {len(mutants)} mutants.")
-    return measure_mutants(mutants[options.first :][:count], options.budget)
+    tests = ["tests"] if options.since else TESTS
+    return measure_mutants(mutants[options.first :][:count], tests, options.budget)
 
 
 if __name__ == "__main__":

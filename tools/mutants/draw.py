@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import random
 import re
+import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -87,7 +88,7 @@ SOURCES = (
     # Redaction
     "inspect_db/fixtures/redact*.py",
 )
-#: Where ``--syncs`` looks.
+#: Where ``--syncs`` and ``--since`` look.
 PRODUCT = ("cursus/**/*.py", "inspect_db/**/*.py")
 
 _COUNTERS = "epoch|generation|revision|sequence"
@@ -114,18 +115,25 @@ OPERATORS = {
 @dataclass(frozen=True)
 class Mutant:
     path: str
+    line: int
     function: str
     mutate_source: Callable[[], str]
     #: What a deleted call is called in the output and in equivalent.toml.
     label: str = ""
 
 
-def draw_mutants(seed: int) -> list[Mutant]:
-    """Return all mutants in random order, so that two slices are draws without overlap."""
+def draw_mutants(seed: int, since: str | None = None) -> list[Mutant]:
+    """Return all mutants in random order, so that two slices are draws without overlap.
+
+    They are those of the core rules, or of the product's lines that differ from commit ``since``.
+    """
+    changed = _find_changed_lines(since) if since else {}
     mutants: list[Mutant] = []
-    for path, source in _read_sources(SOURCES):
+    for path, source in _read_sources(changed if since else SOURCES):
         mutants += _change_conditions(path, source)
         mutants += _delete_calls(path, source, calls.find_statements(source))
+    if since:
+        mutants = [it for it in mutants if it.line in changed[it.path]]
     random.Random(seed).shuffle(mutants)
     return mutants
 
@@ -137,6 +145,27 @@ def list_sync_mutants() -> list[Mutant]:
         for path, source in _read_sources(PRODUCT)
         for mutant in _delete_calls(path, source, calls.find_syncs(source))
     ]
+
+
+def _find_changed_lines(commit: str) -> dict[str, set[int]]:
+    """Return, by path, the numbers of the product's lines that are new since the commit."""
+    # This copy has no .git, so git finds the checkout around it, which has the same files.
+    paths = [f":(top,glob){pattern}" for pattern in PRODUCT]
+    options = ["--patch", "--unified=0", "--find-renames", "--no-prefix"]
+    command = ["git", "diff-index", *options, commit, "--", *paths]
+    diff = subprocess.run(command, check=False, stdout=subprocess.PIPE, text=True)
+    if diff.returncode:
+        raise SystemExit(f"git cannot compare the checkout with {commit}.")
+    changed: dict[str, set[int]] = {}
+    path = ""
+    for text in diff.stdout.splitlines():
+        if text.startswith("+++ "):
+            path = text.removeprefix("+++ ")
+        elif hunk := re.match(r"@@ \S+ \+(\d+)(?:,(\d+))? @@", text):
+            first, count = int(hunk[1]), int(hunk[2] or 1)
+            if count:  # a deleted file has no lines left
+                changed.setdefault(path, set()).update(range(first, first + count))
+    return changed
 
 
 def _read_sources(patterns: Iterable[str]) -> Iterator[tuple[str, str]]:
@@ -153,7 +182,7 @@ def _delete_calls(path: str, source: str, places: Iterable[calls.Place]) -> Iter
         seen[function, label] += 1
         if seen[function, label] > 1:  # or the reason for one call would excuse its twin
             label += f" #{seen[function, label]}"
-        yield Mutant(path, function, partial(calls.delete_call, source, node), label)
+        yield Mutant(path, node.lineno, function, partial(calls.delete_call, source, node), label)
 
 
 def _change_conditions(path: str, source: str) -> Iterator[Mutant]:
@@ -167,4 +196,4 @@ def _change_conditions(path: str, source: str) -> Iterator[Mutant]:
             text = lines[line - 1].strip()
             if function and re.search(pattern, text) and not text.startswith("assert "):
                 mutate = partial(mutate_code, source, operator, occurrence)
-                yield Mutant(path, function.name.value, mutate)
+                yield Mutant(path, line, function.name.value, mutate)

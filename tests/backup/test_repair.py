@@ -35,6 +35,8 @@ from cursus.backup.editing import EditError
 from cursus.backup.repair.run import Request, run_repair
 from cursus.backup.staging import back_up
 from cursus.client.sync import Client, Producer
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.repair.lost_records import ScannedLogs
 from cursus.formats.crc32c import crc32c
 from cursus.formats.record import Record
 from cursus.host.room import DiskSpace
@@ -102,6 +104,13 @@ def test_each_record_comes_from_the_first_copy_that_has_it_intact():
     status, said = repair("--log-dir log --from old --from fresh --archive archive --execute")
     assert "offset 13, from old orders/0: offsets 14 to 17, from fresh" in said
     assert (status, read_files("log")) == (0, before)
+
+
+def test_only_a_damaged_log_is_decoded():
+    change(SECOND, 12)
+    with LogDirectory.at("log") as directory:
+        paths = [it.segment.path for it in ScannedLogs.read(directory).scans if it.record_count]
+    assert paths == [str(SECOND.relative_to("log"))]
 
 
 def test_a_compacted_log_gets_no_removed_record_back():
@@ -286,6 +295,16 @@ def test_the_free_space_is_checked_first(monkeypatch):
     change(SECOND, 12)
     monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(SECOND.stat().st_size - 1, 10**9))
     assert_refused("the repair")
+
+
+def test_an_archive_on_another_disk_must_have_space_too(monkeypatch):
+    def measure(folder):
+        return DiskSpace(10**9 if Path(folder).name == "log" else SECOND.stat().st_size - 1, 10**9)
+
+    change(SECOND, 12)
+    monkeypatch.setattr(trees, "can_rename", lambda *_: False)
+    monkeypatch.setattr(DiskSpace, "measure", measure)
+    assert_refused("the archive")
 
 
 # -- the archive, and the order of the steps ---------------------------------------------

@@ -158,6 +158,9 @@ def test_retention_reports_an_older_copy_and_does_not_believe_its_time(tmp_path,
         for _ in range(2):
             assert storage.retain("t", 0).removed == ()
         assert count_damage(storage) == len(caplog.messages) == 1
+        with mock.patch.object(storage.partition("t", 0).inner, "require_readable") as read_again:
+            storage.retain("t", 0)
+        read_again.assert_not_called()
         os.utime(locate(tmp_path, 10), (1, 1))
         assert storage.retain("t", 0).removed == (0, 10)
         assert count_damage(storage) == 0
@@ -201,6 +204,18 @@ def test_the_brokers_own_work_and_the_gaps_of_the_start_raise_no_alarm(tmp_path,
         cut(tmp_path, 20, 3)  # a gap that the start found excuses no further loss
         with pytest.raises(DamagedRecordError, match="has lost offsets 23 to 26"):
             read_offsets(runtime.storage)
+
+
+def test_a_new_topic_does_not_inherit_the_ends_of_a_deleted_one(tmp_path):
+    with start(tmp_path) as runtime:
+        fill(runtime.storage)
+    with start(tmp_path) as runtime:
+        storage = runtime.storage
+        storage.delete_topic("t")  # before the first use of the partition
+        storage.create_topic("t", {"partitions": 1})
+        storage.publish("t", 0, [Record(payload=b"new")])
+        assert fetch_page(storage, 0, committed=True) == (1, 1)
+        assert (storage.partition("t", 0).inner.extent.ends, count_damage(storage)) == ({}, 0)
 
 
 def test_a_read_that_meets_a_second_compaction_reports_nothing(tmp_path, caplog):

@@ -195,3 +195,38 @@ def test_a_batch_without_a_bound_and_a_page_are_whole_fetches(runner):
                 assert len(list(page)) == 1000
 
     runner.run(main())
+
+
+def test_the_loop_runs_after_every_other_slow_record(runner):
+    async def main():
+        async with runner.client() as client:
+            await fill(client, [10])
+            async with Consumer(client, "t", until="end") as consumer:
+                waiting = []
+                async for _ in consumer:
+                    assert len(waiting) < 2
+                    compute(runner, 0.03)
+                    waiting.append(None)
+                    runner.loop.call_soon(waiting.clear)
+
+    runner.run(main())
+
+
+def test_a_page_that_is_finished_after_its_turn_frees_its_slot(runner, monkeypatch):
+    """Partition 0 has a connection of its own, and the other two share one slot."""
+    monkeypatch.setattr(fetcher, "_MAX_CONNECTIONS", 1)
+    monkeypatch.setattr(shared_fetch, "_MAX_PAGES", 1)
+    monkeypatch.setattr(shared_fetch, "_SMALL_BACKLOG", 0)
+
+    async def main():
+        async with runner.client() as client, Producer(client) as producer:
+            await fill(client, [0, 2, 2])
+            async with Consumer(client, "t") as consumer:
+                assert (await consumer.get()).partition == 1
+                await producer.send("t", "x", partition=0)
+                await asyncio.sleep(5)
+                assert (await consumer.get()).partition == 0
+                next(consumer._partition_states[1].undelivered)  # as a thread that was held up
+                assert (await consumer.get(timeout=30)).partition == 2
+
+    runner.run(main())

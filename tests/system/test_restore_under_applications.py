@@ -95,6 +95,10 @@ def test_a_recovery_ends_only_the_workers_whose_last_transaction_is_in_doubt(sit
                 with pytest.raises(OutcomeUnknown):
                     transaction.commit(timeout=1)
             transaction.close()
+        # The end of another transaction says nothing about that one.
+        other = client.transaction("other", consumer=workers["later-batch"])
+        other.begin()
+        other.abort()
         damage(site, "other", b"bad")
 
         def check_workers():

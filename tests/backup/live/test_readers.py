@@ -6,6 +6,7 @@ import signal
 import sqlite3
 import subprocess
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -215,3 +216,17 @@ def test_the_directory_of_the_copy_leads_to_its_current_backup(shop):
     shop.run("ln -s live link")
     for path in ("link", "live/current"):
         assert f"link to {shop.backup};" in shop.run(f"inspect-db verdict {path}", allowed=(1,))
+
+
+@pytest.mark.parametrize("group", [b"0", b"1"])
+def test_the_advice_for_a_reader_in_a_container_signals_only_it(tmp_path, monkeypatch, group):
+    """For `kill`, 0 is the operator's own process group, and -1 is every process."""
+    read_bytes = Path.read_bytes
+
+    def read_as_stopped(path):
+        return b"7 (flock) T 1 " + group if path.name == "stat" else read_bytes(path)
+
+    monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
+    monkeypatch.setattr(Path, "read_bytes", read_as_stopped)
+    with running_reader(tmp_path) as reader:
+        assert f"`kill -s CONT -- {reader.pid}`" in read_complaint(tmp_path)

@@ -12,6 +12,7 @@ from server.running import wait_for
 from backup.live.conftest import COMPACTING, change_bytes, wait_for_compaction
 from cursus import layout
 from cursus.backup.live.update import LiveCopy
+from cursus.broker.blocking import BlockingRuntime
 from cursus.client.sync import Client, EventStore
 
 pytestmark = pytest.mark.slow
@@ -59,6 +60,22 @@ def test_damage_to_a_stopped_broker_leaves_the_last_good_state(shop, accident, m
     shop.start()
     shop.require_refusal(message)
     assert shop.restore() == shop.sent["orders"]
+
+
+def test_a_note_of_the_operator_does_not_hide_that_all_other_files_are_gone(shop):
+    """Without groups, the logs of the internal topic are empty, as those of a new broker are."""
+    shop.stop()
+    shop.run("rm -r logs/* live/*; touch logs/README")
+    shop.copy = LiveCopy(str(shop.logs), str(shop.folder))
+    with BlockingRuntime.start(str(shop.logs)) as runtime:  # a broker would register a group
+        runtime.storage.create_topic("orders", {"partitions": 1})
+    shop.start()
+    shop.send("orders")
+    shop.copy.update()
+    shop.stop()
+    shop.run("find logs -type f ! -name README -delete")
+    shop.start()
+    shop.require_refusal(layout.INTERNAL_TOPIC)
 
 
 def test_a_lost_journal_is_noticed_although_its_ids_were_used_again(shop):

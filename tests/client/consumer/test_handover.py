@@ -2,13 +2,15 @@
 
 import asyncio
 from contextlib import AsyncExitStack
+from unittest import mock
 
 import pytest
 from server.running import RunningBroker
 
 from client import runners
 from cursus.client import Client as AsyncClient
-from cursus.client import CommitFenced, Consumer, Producer, TransactionAborted, sync
+from cursus.client import CommitFenced, Consumer, NotFound, Producer, TransactionAborted, sync
+from cursus.client.consumer.handover import Handover
 from cursus.client.consumer.membership import Membership
 from cursus.server.commands import groups
 
@@ -374,3 +376,70 @@ def test_a_reconnect_keeps_a_position_that_the_program_has_chosen(runner, option
             assert [(await consumer.get()).offset for _ in range(9)] == list(range(2, 11))
 
     runner.run(main())
+
+
+def test_a_new_group_keeps_its_start_if_its_first_commit_is_fenced(runner, monkeypatch):
+    group, commit = Group(runner), Membership.commit
+
+    async def commit_after_a_visit(*arguments):
+        monkeypatch.setattr(Membership, "commit", commit)
+        visitor = group.make_member(commit=None)
+        visitor._group_assignment.membership.handover_seconds = None  # it takes over at once
+        async with visitor:
+            pass
+        await commit(*arguments)
+
+    async def main():
+        async with group, Producer(group.client) as producer:
+            member = await group.join(start="latest", commit=None)
+            await producer.send("t", "new")
+            assert (await member.get(timeout=30)).offset == 10
+            assert await group.client.committed("g", "t", 0) == 10
+
+    monkeypatch.setattr(Membership, "commit", commit_after_a_visit)
+    runner.run(main())
+
+
+@in_group
+async def test_a_batch_is_still_awaited_if_a_visitor_has_committed_just_as_far(group, caplog):
+    owner = await group.join(commit=None)
+    await owner.commit()
+    await owner.get()
+    async with group.make_member(commit=None) as visitor:
+        await visitor.get()
+        await visitor.commit()
+    await asyncio.sleep(1)
+    newcomer = await group.read_elsewhere()
+    await asyncio.sleep(4)
+    await owner.commit()
+    assert await newcomer == (1, 4)
+
+
+@in_group
+async def test_a_member_without_a_handover_does_not_poll_for_one(group, caplog):
+    await group.join()
+    await asyncio.sleep(1)
+    with mock.patch.object(Handover, "list_awaited", return_value=[]) as list_awaited:
+        await asyncio.sleep(1)
+    list_awaited.assert_not_called()
+
+
+@in_group
+async def test_processed_records_are_committed_at_the_interval(group, caplog):
+    member = await group.join(commit=1)
+    await member.get()
+    await member.get()
+    await asyncio.sleep(2)
+    assert await group.client.committed("g", "t", 0) == 1
+
+
+@in_group
+async def test_an_expired_member_does_not_join_a_topic_that_was_truncated(group, caplog):
+    member = await group.join(commit=None, heartbeat=600, until="end")
+    await member.get_many(max_records=3)
+    await asyncio.sleep(500)
+    await group.client.truncate_topic("t", (await group.client.topic("t")).revision)
+    await asyncio.sleep(200)
+    assert "g" not in await group.client.groups()
+    with pytest.raises(NotFound):
+        await member.get_many()

@@ -164,6 +164,15 @@ def test_a_span_limits_the_chart_of_a_group(site, group, hours, revisions, path_
     assert '?since=2026-09-12+08%3A00%3A00">Last hour' in page
 
 
+def test_half_a_span_is_drawn_by_time_although_a_pause_fills_most_of_it(site):
+    path = f"{HOME}/group/billing?{urlencode({'until': stored_time(52 * HOUR)})}"
+    default, by_time, by_commits = (
+        re.search(r'class="series s0[^"]*" d="([^"]*)', site.page(path + axis))[1]
+        for axis in ("", "&axis=time", "&axis=commits")
+    )
+    assert default == by_time != by_commits
+
+
 @pytest.mark.parametrize(
     ("query", "status", "text"),
     [
@@ -202,6 +211,19 @@ def test_a_group_falls_behind_until_it_is_deleted(tmp_path, deletes_topic, measu
     assert f"12 offsets behind the {measure}" in read_text(page)
     zoom = html.unescape(re.search(r'href="([^"#]*)#groups"[^>]*>12<', page)[1])
     assert f"12 offsets behind the {measure}" in read_text(site.page(zoom))
+
+
+def test_a_successor_does_not_prolong_the_line_of_a_deleted_group(tmp_path):
+    store = HourlyStore(tmp_path / "log")
+    with store.running() as storage:
+        store.work([1, 2], "billing", "mail")
+        store.work([3], "billing")
+        store.second = 4 * HOUR
+        storage.delete_group("mail")
+        store.work([4, 5], "successor")
+    groups = serve(store).json(f"{HOME}/topic/orders.json")["progress"]["groups"]
+    ((line,),) = (it["lines"] for it in groups if it["group_name"] == "mail")
+    assert line["behind"][-1]["at"] == stored_time(3 * HOUR)
 
 
 def test_a_group_is_not_behind_in_partitions_that_it_does_not_read(tmp_path):

@@ -121,6 +121,19 @@ def test_an_archive_must_be_unpacked_first(show):
     assert "Unpack fresh.tar.gz, which allows a repair that keeps all offsets." in text
     assert "cursus repair" not in text
     assert "Unpack" not in show("log --fill-from fresh --fill-from fresh.tar.gz")[1]
+    assert "cursus repair" in show("log --fill-from fresh.tar.gz --fill-from fresh")[1]
+
+
+def test_a_command_that_a_step_shows_is_not_offered_again(show):
+    change(SECOND, 12)
+    assert show("log --all")[1].count("cursus keep-record") == 1
+
+
+def test_an_offer_that_commits_no_offsets_does_not_warn_of_that(show):
+    FIRST.unlink()
+    FIRST.with_suffix(".index").unlink()
+    assert verdict_document("log", "fresh")["offers"]
+    assert "--commit-offsets" not in show("log --fill-from fresh --all")[1]
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,9 @@ def test_a_torn_tail_in_a_backup_still_shows_a_crash(show):
 def test_a_suspect_backup_points_to_a_good_one(show):
     os.mkdir("series")
     os.rename("fresh", f"{MONDAY}.suspect")
-    assert "has marked it as suspect, so prefer" in show(f"{MONDAY}.suspect")[1]
+    _, text = show(f"{MONDAY}.suspect")
+    assert "has marked it as suspect, so prefer" in text
+    assert "--config" not in text  # its name shows that it is no broker's log directory
 
 
 @pytest.mark.parametrize("path", [SECOND, Path("log/orders/partition_0.hwm")])

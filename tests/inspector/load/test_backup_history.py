@@ -327,6 +327,18 @@ def test_only_a_recorded_restore_shows_undone_commits_within_a_gap(site):
 
 
 @pytest.mark.slow
+def test_a_commit_from_the_very_moment_of_a_restore_is_undone(site):
+    site.back_up(4)
+    with patch.object(site, "read_clock", return_value=(int(time.time()) + 60) * 10**9):
+        site.act(("billing", [31]))
+        site.back_up(5)
+        site.restore(site.night(4))
+    hide_undone_commits(site)
+    site.build()
+    assert site.rows(BILLING) == commits("billing", 1, [*range(1, 31), 90])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("night", "kept"), [(5, [31]), (6, [41])], ids=["undone", "later"])
 def test_no_commit_that_one_of_several_restores_has_undone_is_loaded(site, night, kept):
     site.back_up(4)
@@ -525,6 +537,13 @@ def test_each_backup_beside_a_series_is_read_or_named(site):
         str(unknown): "unreadable",
     }
     assert site.rows(COMMITS) == ALL_COMMITS
+
+
+def test_a_backup_with_an_archive_in_it_is_no_folder_of_backups(site):
+    single = site.night(2).rename(site.folder / "monday")
+    (single / "notes.7z").write_bytes(b"7z\xbc\xaf")
+    site.build(single)
+    assert site.rows(OUTCOMES) == [(str(single), "used")]
 
 
 def test_a_running_log_directory_beside_its_series_is_no_backup(site):

@@ -16,6 +16,8 @@ from support.rides import logs as logs
 from support.running_applications import connect, damage, open_consumer
 
 from cursus.client import CursusError, sync
+from cursus.formats.recovery.salvage_report import SavedGroup
+from inspect_db.bootstrap.cutover import RestorableOffsets
 from inspect_db.cli.program import run
 
 OPTION = "--commit-offsets"
@@ -124,6 +126,13 @@ def test_offsets_beyond_the_end_of_a_log_stay_for_the_owner(site):
     assert site.read("second", "ok --commit") == ["b2"]
     site.run(step["command"])
     assert read_offsets(site, *keys) == [3, 2, 3]
+
+
+@pytest.mark.parametrize(("records_left", "undecided"), [(3, ["ahead"]), (0, [])])
+def test_an_offset_in_an_emptied_log_leaves_nothing_to_decide(records_left, undecided):
+    groups = [SavedGroup("ahead", "first", {"first": {0: 6}})]
+    offsets = RestorableOffsets(records_left, short_topics=["first"], exact_groups=groups)
+    assert offsets.list_undecided_groups() == undecided
 
 
 @pytest.mark.slow

@@ -126,6 +126,27 @@ def test_a_sync_waits_until_a_partition_is_free(broker, members):
         assert answer.result(20)["rejoin"] == "true"
 
 
+def test_a_waiting_sync_ends_when_the_hold_is_overdue(broker, controls, members):
+    first, second = members
+    first.hold(), second.hold(), first.hold("0,1")
+    pass_seconds(controls, 15, first, second)
+    with broker.client() as waiting:
+        waiting.begin("SYNC_GROUP", **second.fields, wait_ms=30_000)
+        time.sleep(0.05)
+        controls.seconds += 1
+        assert b"rejoin=true" in waiting.reply()
+
+
+def test_a_waiting_sync_does_not_hold_up_the_next_request(broker, members):
+    first, _ = members
+    first.hold()
+    with broker.client() as waiting:
+        waiting.begin("SYNC_GROUP", **first.fields, wait_ms=30_000)
+        time.sleep(0.05)
+        waiting.begin("LIST_GROUPS")
+        assert b"rejoin" not in waiting.reply()
+
+
 @pytest.mark.parametrize(
     "fields",
     [

@@ -83,8 +83,10 @@ SOURCES = (
     "cursus/backup/series/*.py",
     "cursus/replay/offset_gaps.py",
     # The notes on the result of a query
-    "inspect_db/sql/*notes.py",
-    "inspect_db/sql/table_limits.py",
+    "inspect_db/sql/notes/causes.py",
+    "inspect_db/sql/notes/query_checks.py",
+    "inspect_db/sql/notes/single_queries.py",
+    "inspect_db/sql/notes/table_limits.py",
     # Redaction
     "inspect_db/fixtures/redact*.py",
 )

@@ -211,7 +211,11 @@ class PartitionState:
         self.at_end = self.stop_offset is not None and self.position >= self.stop_offset
 
     def skip_committed(self, commit: int) -> None:
-        """Continue at the group's commit, if another member has read further in the meantime."""
+        """Continue at the group's commit, if another member has read further in the meantime.
+
+        ``committed`` stays, because an open transaction finds out from that difference that the
+        other member has processed its records too.
+        """
         if commit > max(self.position, self.committed):
             self.seek(commit)
 

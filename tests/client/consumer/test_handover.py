@@ -443,3 +443,29 @@ async def test_an_expired_member_does_not_join_a_topic_that_was_truncated(group,
     assert "g" not in await group.client.groups()
     with pytest.raises(NotFound):
         await member.get_many()
+
+
+@in_group
+async def test_an_open_transaction_fails_if_a_visitor_has_committed_its_record(group, caplog):
+    member = await group.join(commit=None, heartbeat=30)
+    async with group.client.transaction("a", consumer=member):
+        await member.get()
+    transaction = group.client.transaction("a", consumer=member)
+    await transaction.begin()
+    assert (await member.get()).offset == 1
+
+    async def visit():
+        visitor = group.make_member(commit=None)
+        visitor._group_assignment.membership.handover_seconds = None  # the member notices nothing
+        async with visitor:
+            await visitor.get_many(max_records=4)
+            await visitor.commit()
+
+    await group.runner.close_from_elsewhere(visit)
+    member.rejoin()
+    await asyncio.sleep(0.1)
+    assert (await member.get()).offset == 5
+    with pytest.raises(TransactionAborted) as aborted:
+        await transaction.commit()
+    assert aborted.value.code == "group_changed"
+    assert await group.client.committed("g", "t", 0) == 5

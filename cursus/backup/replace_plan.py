@@ -238,7 +238,8 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     elif recovery.committed_groups:
         yield "Start the broker. It has the consumer offsets that the recovery has committed."
     if has_further_steps and paths.source is not None:
-        yield f"The remaining recovery steps are in {recovery_report.report_path(paths.source)}."
+        report = recovery_report.text_report_path(paths.source)
+        yield f"The remaining recovery steps are in {report}."
 
 
 def describe_directory_fix(replacement: Replacement) -> Iterator[str]:

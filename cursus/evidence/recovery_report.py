@@ -43,6 +43,11 @@ def report_path(new_dir: str) -> str:
     return f"{new_dir}-report.json"
 
 
+def text_report_path(new_dir: str) -> str:
+    """Return the path of the same report as text for people."""
+    return f"{new_dir}-report.txt"
+
+
 def digest_directory_state(evidence: Evidence) -> str:
     """Return a digest of the names, sizes and times of the files that a broker cannot rebuild."""
     files = (entry for entry in evidence.entries if entry.type == "file" and entry.size)

@@ -96,7 +96,7 @@ class RecoveryPaths:
     @property
     def text_report(self) -> str:
         """The report as text."""
-        return f"{self.new_dir}-report.txt"
+        return recovery_report.text_report_path(self.new_dir)
 
     @property
     def report(self) -> str:

@@ -194,7 +194,7 @@ def test_after_a_complete_recovery_it_reports_no_loss_and_names_the_remaining_st
     words = ("--log-dir=log", "--with=recovered", "--archive=archive", "--execute")
     remaining = [
         "Start the broker, and restore the consumer offsets before you start any consumer.",
-        f"The remaining recovery steps are in {os.getcwd()}/recovered-report.json.",
+        f"The remaining recovery steps are in {os.getcwd()}/recovered-report.txt.",
     ]
     assert replace(*words)[1].splitlines() == [
         "Readable records: 6 now, 6 afterwards.",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli import options
-from inspect_db.cli.output import print_lines, write_json
+from inspect_db.cli.output import print_lines, print_message, write_json
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ def command(
 
     Run this command first if something is wrong. It says what happened, counts the records that
     would be lost or redelivered, and prints the recovery steps that lose the fewest records. It
-    changes nothing. LOG_DIR can also be a tar or zip archive, JSON reports of `cursus-storage`, or
-    a database.
+    changes nothing. LOG_DIR can also be a tar or zip archive, a regression case, JSON reports of
+    `cursus-storage`, or a database.
 
     \b
     Examples:
@@ -78,6 +78,7 @@ def command(
     from cursus.console.terminal import Command
     from inspect_db import sources
     from inspect_db.incident import restoring, verdict
+    from inspect_db.sources.cases import NOT_THE_ORIGINAL
 
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
@@ -105,6 +106,8 @@ def command(
                 click.echo(line)
             else:
                 print_lines([line])
+        if source.is_case and result.assessment and result.assessment.recovery_steps:
+            print_message(f"note: Do not follow these steps. {NOT_THE_ORIGINAL}")
     status = verdict.EXIT_CODES[result.verdict]
     if strict and result.data_may_be_missing:
         return max(status, verdict.EXIT_CODES["starts_with_damage"])

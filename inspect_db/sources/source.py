@@ -49,6 +49,11 @@ class Source:
         return self.location.name
 
     @property
+    def is_case(self) -> bool:
+        """Was the evidence unpacked from the directory of a regression case?"""
+        return self.archive is not None and os.path.isdir(self.archive)
+
+    @property
     def has_files(self) -> bool:
         """Does the input have files of a broker, from which records can be read?"""
         return self.kind not in {"reports", "database"}

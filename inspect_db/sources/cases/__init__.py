@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cursus import layout
 from cursus.evidence.fs.location import Location
@@ -25,6 +25,10 @@ from inspect_db.sources.source import Source
 
 if TYPE_CHECKING:
     from inspect_db.sources.cases.case import Fixture
+
+NOT_THE_ORIGINAL: Final = (
+    "The source is a regression case, whose records may have been removed or redacted."
+)
 
 
 def find_case(path: str) -> Fixture | None:

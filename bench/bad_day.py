@@ -113,16 +113,27 @@ class _Broker:
 
 
 @contextmanager
+def _reserve_port() -> Iterator[int]:
+    """Keep the kernel from giving a free port to a connection. A broker can still listen on it."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
+@contextmanager
 def _served(log_dir: Path, checkout: Path | None, **more: str) -> Iterator[_Broker]:
-    with ExitStack() as stack:
-        bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        port, health, metrics = (item.getsockname()[1] for item in bound)
+    reserved = ExitStack()
+    port, health, metrics = (reserved.enter_context(_reserve_port()) for _ in range(3))
     words = f"serve --host 127.0.0.1 --port {port} --health-port {health} --exporter-port {metrics}"
     command = [sys.executable, "-m", "cursus.cli.main", *words.split(), "--log-dir", str(log_dir)]
     settings = {"STORAGE_MIN_FREE_PERCENT": "0", "MAX_TOPICS": "20000", **more}
-    with subprocess.Popen(
-        command, cwd=checkout, env=os.environ | settings, stderr=subprocess.DEVNULL
-    ) as process:
+    with (
+        reserved,
+        subprocess.Popen(
+            command, cwd=checkout, env=os.environ | settings, stderr=subprocess.DEVNULL
+        ) as process,
+    ):
         try:
             while True:
                 assert process.poll() is None, "the broker has ended"

@@ -132,6 +132,7 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
         assert ("carts" in runtime.storage.topics) == expect
 
 
+@pytest.mark.slow
 @releases_with("exports.tar.xz")
 def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
     unpack_tar(HERE / release / "exports.tar.xz", tmp_path)

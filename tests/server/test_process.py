@@ -107,6 +107,7 @@ def test_readiness_names_a_partition_that_cannot_be_written(tmp_path: Path) -> N
     run_process(tmp_path / "logs", check_broker)
 
 
+@pytest.mark.slow
 def test_static_groups_are_there_from_the_start(tmp_path: Path) -> None:
     file = tmp_path / "broker.yaml"
     file.write_text("static_consumer_groups: [{name: billing, topics: [orders]}]\n")
@@ -137,6 +138,7 @@ def test_the_log_announces_the_check_before_its_result(tmp_path, monkeypatch, ca
     assert words == ["checking", "checked"]
 
 
+@pytest.mark.slow
 def test_a_long_judgement_says_how_far_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -15,6 +15,7 @@ async def nothing(_process):
     pass
 
 
+@pytest.mark.slow
 def test_the_start_warns_with_the_command(tmp_path, monkeypatch, caplog):
     log_dir = tmp_path.resolve() / "logs"
     run_process(log_dir, nothing)

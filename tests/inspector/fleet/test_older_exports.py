@@ -74,6 +74,7 @@ def test_a_filter_on_the_time_of_older_records_matches_none_and_says_why(tmp_pat
         assert "has null in appended_at for 1 broker" in answer.notes[0]
 
 
+@pytest.mark.slow
 def test_the_oldest_export_has_every_column_of_a_new_one(tmp_path, capsys):
     old, new = unpack_exports("0.2.0", tmp_path), tmp_path / "new"
     run_inspector(capsys, "export", help_.database_of("written-by-0.2.0"), "-o", new)

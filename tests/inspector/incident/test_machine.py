@@ -104,6 +104,7 @@ def test_an_empty_volume_that_the_broker_cannot_write_is_said_to_stop_it(tmp_pat
     assert text.endswith("so a broker under it does not start.")
 
 
+@pytest.mark.slow
 def test_a_replacement_that_was_interrupted_before_its_first_move_is_offered(logs, history):
     """Ctrl-C can come after the guard has its arguments, and before it has its segment."""
     archive = logs.parent / "archive"

@@ -232,6 +232,7 @@ def test_a_commit_after_the_recovery_does_not_make_the_earlier_journal_true(logs
     assert {it.certainty for it in report.incomplete_transactions} == {"unknown"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["teller", "teller{}"])
 def test_a_running_broker_does_not_hide_a_lost_marker(name, logs):
     with run_teller(logs) as teller:

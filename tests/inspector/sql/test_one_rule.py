@@ -119,6 +119,7 @@ def database(store):
         yield opened
 
 
+@pytest.mark.slow
 def test_a_named_query_has_the_notes_of_its_sql_except_those_listed(store):
     differences = set()
     for path in (store, help_.database_of("damaged-missing-segment")):

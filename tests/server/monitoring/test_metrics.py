@@ -40,6 +40,7 @@ def get_group_metric(samples: Samples, name: str, group: str = "billing", **more
     return samples[f"cursus_consumer_group_{name}", frozenset(labels.items())]
 
 
+@pytest.mark.slow
 def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> None:
     def send_requests(port: int) -> None:
         with Client(port) as client:

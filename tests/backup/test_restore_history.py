@@ -55,6 +55,7 @@ def ask(capsys, name, *parameters):
     return list(csv.DictReader(io.StringIO(printed))), notes
 
 
+@pytest.mark.slow
 def test_the_file_lists_the_restores_that_have_led_to_its_directory(here):
     assert replace(*WHOLE)[0] == 0
     assert json.loads(Path("log", NAME).read_text()) == {
@@ -88,6 +89,7 @@ def test_the_reports_and_the_comparison_do_not_see_the_file(capfd):
     assert report() == with_file
 
 
+@pytest.mark.slow
 def test_only_an_answer_from_the_undone_span_has_the_note_and_its_command_works(capsys):
     archive = "it's $(here) <b>"
     restore("backup", archive)
@@ -165,6 +167,7 @@ def test_a_damaged_file_stops_nothing_and_hides_no_later_restore(damage, capsys)
     assert list_archives() == ["second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["sector", os.mkfifo, os.mkdir, lambda it: os.symlink("/", it)])
 def test_a_source_needs_no_readable_file(fault, monkeypatch):
     def fail(file, *arguments, real=EvidenceFile.pread):

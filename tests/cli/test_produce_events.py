@@ -50,6 +50,7 @@ def test_other_versions_in_the_input_do_not_excuse_a_conflict(produce, cursus, b
     assert "other" not in consumed(cursus)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk_bytes", [50, 130, 1 << 16])
 def test_a_log_with_lost_races_can_be_copied_repeatedly(
     broker, produce, cursus, monkeypatch, chunk_bytes

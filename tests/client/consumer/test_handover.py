@@ -129,6 +129,7 @@ async def test_an_application_that_never_commits_delays_nobody(group, caplog):
     assert await newcomer == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "seconds"), [({}, 10), ({"handover_timeout": 100}, 100)])
 def test_a_hung_owner_loses_its_partition_after_the_timeout(runner, caplog, options, seconds):
     async def main():

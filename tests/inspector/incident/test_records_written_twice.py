@@ -91,6 +91,7 @@ def recover(site, ledger=LEDGER):
     return verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("frames", "records"), [(1, "1 record"), (3, "3 records"), (4, "3 records")]
 )

@@ -41,6 +41,7 @@ def show(capsys):
     return run_verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "kind", "records", "status"),
     [

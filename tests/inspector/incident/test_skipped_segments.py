@@ -32,6 +32,7 @@ def list_missed(verdict):
     return [(row["group"], row["precision"], row["records"]) for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["gzip", "cursus repair", "inspect-db recover"])
 def test_each_kind_of_step_names_the_group(skipped, program):
     if program != "gzip":
@@ -47,6 +48,7 @@ def test_each_kind_of_step_names_the_group(skipped, program):
     assert list_missed(verdict) == [("billing", "at_most", 4)]
 
 
+@pytest.mark.slow
 def test_the_step_names_every_group_because_no_file_has_them_afterwards(skipped):
     groups = make_names("reader-", 7)
     for group in groups:

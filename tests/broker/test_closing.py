@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from support.open_files import list_open_files
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
@@ -111,20 +112,6 @@ def everything(log_dir: Path) -> dict[str, tuple[object, ...]]:
     }
 
 
-def open_files(log_dir: Path) -> list[str]:
-    """What this process holds open below ``log_dir``; nothing where the system does not say."""
-    table = Path("/proc/self/fd")
-    found: list[str] = []
-    for name in os.listdir(table) if table.is_dir() else ():
-        try:
-            target = os.readlink(table / name)
-        except FileNotFoundError:
-            continue  # the listing itself
-        if target.startswith(f"{log_dir}/"):
-            found.append(target)
-    return sorted(found)
-
-
 def closed(log_dir: Path) -> tuple[BlockingStorage, BlockingRuntime]:
     small = LogSettings(log_segment_bytes=4096, log_index_size_bytes=4096)
     runtime = BlockingRuntime.start(str(log_dir), Settings(log=small))
@@ -132,7 +119,7 @@ def closed(log_dir: Path) -> tuple[BlockingStorage, BlockingRuntime]:
     assert storage is not None, runtime.diagnostics
     filled(storage)
     runtime.close()
-    assert not open_files(log_dir)
+    assert not list_open_files(log_dir)
     return storage, runtime
 
 
@@ -150,7 +137,7 @@ def test_a_closed_storage_refuses_and_touches_no_file(tmp_path: Path, name: str)
         OPERATIONS[name](storage, runtime)
     assert told.value.code == "storage_closed"
     assert everything(tmp_path) == before
-    assert not open_files(tmp_path)
+    assert not list_open_files(tmp_path)
     with BlockingRuntime.start(str(tmp_path)) as after:
         assert after.storage is not None, after.diagnostics
 
@@ -159,13 +146,13 @@ def test_a_closed_storage_leaves_the_one_that_came_behind_it_alone(tmp_path: Pat
     storage, runtime = closed(tmp_path)
     with BlockingRuntime.start(str(tmp_path)) as behind:
         assert behind.storage is not None, behind.diagnostics
-        before, held = everything(tmp_path), open_files(tmp_path)
+        before, held = everything(tmp_path), list_open_files(tmp_path)
         for act in OPERATIONS.values():
             with pytest.raises(StoreError):
                 act(storage, runtime)
         runtime.close()
         assert everything(tmp_path) == before
-        assert open_files(tmp_path) == held
+        assert list_open_files(tmp_path) == held
         behind.storage.create_topic("later", {"partitions": 1})
     with BlockingRuntime.start(str(tmp_path)) as after:
         assert after.storage is not None, after.diagnostics
@@ -235,7 +222,7 @@ def test_what_runs_into_the_closing_is_done_or_refused_and_leaves_nothing_open(
         log_dir = tmp_path / str(number)
         codes, created = asyncio.run(run(log_dir))
         assert codes <= {"storage_closed", "journal_write_unavailable", "version_conflict"}
-        assert not open_files(log_dir)
+        assert not list_open_files(log_dir)
         for path in log_dir.glob("*/*.lock"):
             topic, partition = path.parent.name, int("".join(filter(str.isdigit, path.stem)))
             assert path.name == os.path.basename(layout.partition_lock(partition))

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import tarfile
 import time
+from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -14,6 +15,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from support.open_files import list_open_files
 
 import inspect_db
 from cursus import layout
@@ -608,15 +610,19 @@ def test_more_backups_need_no_more_open_files(site, monkeypatch):
         site.act(("billing", [30 + night] * 2))
         site.back_up(night)
         site.act(compact=True)
-    counts, read = [], reading.BackupReader.read
+    held, read = {}, reading.BackupReader.read
 
-    def count_open_files(reader, backup):
-        counts.append(len(os.listdir("/proc/self/fd")))
-        return read(reader, backup)
+    def read_and_list_open_files(reader, backup):
+        copy = read(reader, backup)
+        held[copy.path] = Counter(map(os.path.basename, list_open_files(site.series)))
+        return copy
 
-    monkeypatch.setattr(reading.BackupReader, "read", count_open_files)
+    monkeypatch.setattr(reading.BackupReader, "read", read_and_list_open_files)
     assert site.build().notes == ()
-    assert max(counts[2:7]) == counts[2]
+    assert (len(held), any(held.values())) == (9, True)
+    # The clock decides which segments a compaction leaves, so no fixed number is the limit.
+    for backup, names in held.items():
+        assert names <= Counter(os.listdir(f"{backup}/{INTERNAL}")), backup
 
 
 def test_archives_and_earlier_series_serve_too_and_a_broken_archive_is_named(site, decoded):

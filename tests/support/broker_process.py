@@ -11,12 +11,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Self
 
 import pytest
-from server.running import Client, accepts_clients, free_port
+from server.running import Client, accepts_clients, free_port, wait_for
 
 from cursus.client import sync
 from cursus.layout import INTERNAL_TOPIC
@@ -89,7 +89,7 @@ class BrokerProcess:
     def freeze(self) -> None:
         """Suspend the broker, which leaves its connections open."""
         assert self.process is not None
-        self.process.send_signal(signal.SIGSTOP)
+        _freeze(self.process.pid)
 
     def __enter__(self) -> Self:
         self.start()
@@ -97,6 +97,33 @@ class BrokerProcess:
 
     def __exit__(self, *_exception: object) -> None:
         self.kill()
+
+
+@contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    """Suspend a broker for the length of the block.
+
+    Copy or remove a directory of a running broker only in such a block. Even an idle broker creates
+    and renames checkpoint files shortly after a write, which makes ``cp -a`` and ``rm -r`` fail.
+    """
+    _freeze(pid)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def _freeze(pid: int) -> None:
+    assert pid > 0, "the signal would reach other processes"
+    os.kill(pid, signal.SIGSTOP)
+    # Each thread first finishes its system call, which may create a file.
+    wait_for(lambda: not any(map(_is_running, Path(f"/proc/{pid}/task").glob("*"))))
+
+
+def _is_running(thread: Path) -> bool:
+    with suppress(OSError):  # the thread has ended
+        return (thread / "stat").read_text().rpartition(") ")[2][0] in "RSD"
+    return False
 
 
 @pytest.fixture(scope="module")

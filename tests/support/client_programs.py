@@ -1,9 +1,7 @@
-"""Run programs that use the client, pause their broker, and read what they have sent."""
+"""Run programs that use the client, and read what they have sent."""
 
-import signal
 import subprocess
 import sys
-from contextlib import contextmanager
 from pathlib import Path
 
 from cursus.client import (
@@ -14,15 +12,6 @@ from cursus.client import (
 def read_records(client, topic="t"):
     with sync.Consumer(client, topic, until="end") as records:
         return list(records)
-
-
-@contextmanager
-def frozen(broker):
-    broker.freeze()
-    try:
-        yield
-    finally:
-        broker.process.send_signal(signal.SIGCONT)
 
 
 def python(*words):

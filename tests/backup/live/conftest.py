@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 from server.running import wait_for
-from support.broker_process import BrokerProcess
+from support.broker_process import BrokerProcess, frozen
 from support.warm_commands import warm_commands
 
 from cursus import layout
@@ -81,6 +81,11 @@ class Shop:
         )
         assert done.returncode in allowed, done.stdout
         return done.stdout
+
+    def run_frozen(self, command):
+        """Run a command that walks a directory of the running broker."""
+        with frozen(self.broker.process.pid):
+            self.run(command)
 
     def read_copy(self):
         """The bytes and the time of each file. They must match the checksum list."""

@@ -143,7 +143,7 @@ def test_a_long_refusal_is_not_repeated_at_once(tmp_path, monkeypatch, took, pau
 def test_the_service_names_a_new_stray_once(shop):
     with running_service(shop) as wait_for_line:
         wait_for_line("Copied")
-        shop.run("cp -a logs/orders stray; mv stray logs/orders.bak")
+        shop.run_frozen("cp -a logs/orders stray; mv stray logs/orders.bak")
         wait_for_line("Move it out of")
         wait_for_updates(shop)
         assert sum("orders.bak" in line for line in wait_for_line("Move it")) == 1

@@ -374,15 +374,18 @@ def alter_topic(shop, topic, **policy):
     [
         lambda shop, client: client.delete_topic("orders"),
         lambda shop, client: (client.delete_topic("orders"), client.create_topic("orders", 1)),
-        lambda shop, client: (shop.run("cp -a nightly logs/orders"), client.create_topic("new", 1)),
+        lambda shop, client: (
+            shop.run_frozen("cp -a nightly logs/orders"),
+            client.create_topic("new", 1),
+        ),
     ],
     ids=["deleted", "created again", "older directory"],
 )
 def test_a_lost_topic_directory_is_remembered(shop, sequel):
-    shop.run("cp -a logs/orders nightly")
+    shop.run_frozen("cp -a logs/orders nightly")
     shop.send("orders", 2)
     shop.copy.update()
-    shop.run("rm -rf logs/orders")
+    shop.run_frozen("rm -rf logs/orders")
     shop.require_refusal(f"^orders/ {GONE}")
     with Client(shop.broker.address) as client:
         sequel(shop, client)
@@ -393,7 +396,7 @@ def test_a_lost_topic_directory_is_remembered(shop, sequel):
 
 
 def test_the_updates_go_on_when_a_topic_directory_is_put_back_from_the_copy(shop):
-    shop.run("rm -rf logs/orders")
+    shop.run_frozen("rm -rf logs/orders")
     shop.require_refusal(f"^orders/ {GONE}")
     shop.stop()
     shop.run("cp -a live/current/backup/orders logs")

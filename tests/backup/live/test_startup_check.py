@@ -114,7 +114,7 @@ def test_a_high_watermark_beyond_the_commits_stops_the_updates(shop):
     ],
 )
 def test_the_copy_stays_fresh_if_a_restore_needs_no_more(shop, accident, strays):
-    shop.run(f"cd logs; {accident}")
+    shop.run_frozen(f"cd logs; {accident}")
     for _ in range(2):
         shop.send("orders")
         shop.copy.update()
@@ -137,7 +137,7 @@ def test_an_unreadable_directory_is_left_out_unless_it_is_a_topic(shop):
         shop.broker.start()
     shop.send("orders")
     try:
-        shop.run("cp -r logs/orders logs/orders.bak; chmod 0 logs/orders.bak")
+        shop.run_frozen("cp -r logs/orders logs/orders.bak; chmod 0 logs/orders.bak")
         shop.copy.update()
         assert (shop.copy.strays, shop.restore()) == (["orders.bak"], shop.sent["orders"])
         shop.run("chmod 0 logs/prices")

@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from server.running import free_port
-from support.client_programs import frozen, python, read_records
+from support.broker_process import frozen
+from support.client_programs import python, read_records
 from support.transports import TCP
 
 import cursus
@@ -264,7 +265,7 @@ def test_type_error_of_one_record_does_not_hide_records_lost(client):
 
 def test_the_official_producer_raises_buffer_error_instead_of_waiting(served, client):
     config = cursus.ProducerConfig("t", [served.address], partitions=1, buffer_size=40)
-    with cursus.Producer(config) as producer, frozen(served):
+    with cursus.Producer(config) as producer, frozen(served.process.pid):
         for _ in range(40):
             producer.send("x" * (1 << 20))
         with pytest.raises(BufferError):

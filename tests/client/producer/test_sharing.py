@@ -13,8 +13,8 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from support.broker_process import BrokerProcess
-from support.client_programs import frozen, python, read_records
+from support.broker_process import BrokerProcess, frozen
+from support.client_programs import python, read_records
 from support.transports import TCP
 
 import cursus
@@ -192,7 +192,7 @@ def test_every_flush_that_waits_for_a_lost_record_fails(served, client):
     async def main():
         async with Client(served.address) as own, Producer(own, timeout=0.2) as producer:
             await producer.send("t", "x")
-            with frozen(served):
+            with frozen(served.process.pid):
                 await producer.put("t", "x")
                 errors = await asyncio.gather(
                     *(producer.flush() for _ in range(3)), return_exceptions=True
@@ -443,7 +443,7 @@ def test_a_record_that_comes_late_gets_half_of_its_time(served, client):
 
         async with Client(served.address) as own, Producer(own, timeout=0.6) as producer:
             await producer.send("t", "x")
-            with frozen(served):
+            with frozen(served.process.pid):
                 delays = [number / 20 for number in range(12)]
                 assert min(await asyncio.gather(*map(seconds_until_failure, delays))) >= 0.3
 

@@ -9,12 +9,12 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from support.broker_process import BrokerProcess
+from support.broker_process import BrokerProcess, frozen
 from support.rides import figures, follow, verdict_document
 
 from cursus.client import CursusError
 from cursus.client.sync import Client, Consumer
-from cursus.evidence.fs.lock_probe import is_path_in_use
+from cursus.evidence.fs.lock_probe import find_lock_holder, is_path_in_use
 from cursus.formats.record import Record
 from inspect_db.incident import rescue
 
@@ -51,6 +51,11 @@ def read_page(site, port, path):
         return connection.getresponse().read().decode()
 
 
+def delete_under_broker(site, command):
+    with frozen(find_lock_holder((site.logs / ".cursus.lock").stat())):
+        site.run(command)
+
+
 def lose(site, name):
     """Delete a file or directory under an engine that has written "last" to the topic "first"."""
     with site.storage() as storage:
@@ -71,7 +76,7 @@ def bank(site):
 @pytest.mark.slow
 def test_the_steps_bring_back_every_open_file_even_if_they_are_interrupted(bank):
     assert bank.read("first", "audit --commit") == ["-1", "-2", "-4"]
-    bank.run("find logs -name '*.log' -delete -o -name '*.journal' -delete")
+    delete_under_broker(bank, "find logs -name '*.log' -delete -o -name '*.journal' -delete")
     with pytest.raises(CursusError):
         transfer(bank, 8, timeout=2)
     assert "another program has deleted" in read_page(bank, "health_check", "/ready")
@@ -91,7 +96,7 @@ def test_the_steps_copy_what_the_broker_has_no_room_for(bank):
     bank.run(STOP)
     with BrokerProcess(bank.logs, storage_min_free_bytes=1 << 60) as full:
         bank.run(f"cursus consume first --broker {full.address} --from earliest --until end")
-        bank.run("rm -r logs/first logs/*.journal")
+        delete_under_broker(bank, "rm -r logs/first logs/*.journal")
         copy, _stop, add, _rerun = bank.ask()["way_out"]
         bank.run(copy["command"])
         full.kill(signal.SIGTERM)
@@ -108,7 +113,7 @@ def test_an_emptied_directory_is_refilled_only_by_choice(bank):
     bank.back_up("backup")
     bank.run(START)
     transfer(bank, 8)
-    bank.run("rm -r logs/* || rm -r logs/*")  # a checkpoint can get in the way
+    delete_under_broker(bank, "rm -r logs/*")
     document = bank.ask()
     bank.take(document)
     assert os.listdir(bank.logs) == [".cursus.lock"]

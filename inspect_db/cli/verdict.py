@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli import options
-from inspect_db.cli.output import print_lines, print_message, write_json
+from inspect_db.cli.output import print_lines, write_json
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -100,14 +100,14 @@ def command(
     if as_json:
         write_json(verdict.verdict_json(result))
     else:
+        if source.is_case and result.assessment and result.assessment.recovery_steps:
+            print_lines(["Do not follow the steps below.", NOT_THE_ORIGINAL, ""])
         for line in verdict.format_page(result, everything=everything):
             # A command is never wrapped, so that it can be copied.
             if isinstance(line, Command):
                 click.echo(line)
             else:
                 print_lines([line])
-        if source.is_case and result.assessment and result.assessment.recovery_steps:
-            print_message(f"note: Do not follow these steps. {NOT_THE_ORIGINAL}")
     status = verdict.EXIT_CODES[result.verdict]
     if strict and result.data_may_be_missing:
         return max(status, verdict.EXIT_CODES["starts_with_damage"])

@@ -165,8 +165,9 @@ def _check(scenario, operator, counts):
         yield from access_invariants.a_plan_has_its_doubts(scenario, operator)
     if scenario.full or scenario.forbidden:
         yield from copy_invariants.the_machine_is_corrected_first(scenario, verdict, operator)
-    if scenario.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
-        verdict = operator.ask()  # as the way out says, now that there is room
+    advice = (it["text"] for it in (*verdict["way_out"], *verdict["offers"]))
+    if scenario.full and any("no place for new files" in text for text in advice):
+        verdict = operator.ask()  # as the advice says, now that there is room
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
     yield from _check_causes(scenario, named, counts)
     # The other commands take no backup.

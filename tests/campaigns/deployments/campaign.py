@@ -49,6 +49,8 @@ RECORDS_PER_SECOND = 200
 KEYS = 3000
 #: More than two cores can process during a run.
 BACKLOG = 400_000
+#: On a busy machine, the broker needs longer than the producer's timeout for the whole backlog.
+BACKLOG_PER_FLUSH = 40_000
 
 
 class Setup(NamedTuple):
@@ -183,8 +185,10 @@ class Deployment:
             for _ in range(self._setup.members - 1):
                 self._start_worker()
             time.sleep(4)
-            for _ in range(BACKLOG if self._setup.has_backlog else 0):
-                self._put(producer)
+            while self._setup.has_backlog and len(self._sent) < BACKLOG:
+                for _ in range(BACKLOG_PER_FLUSH):
+                    self._put(producer)
+                producer.flush()
             stop = threading.Event()
             feeder = threading.Thread(target=self._feed, args=(producer, stop))
             feeder.start()

@@ -152,9 +152,8 @@ class RunCollector:
             # A batch can end in the middle of a run, which then continues in the next batch.
             is_run_start = np.ones(len(first), np.bool_)
             is_run_start[1:] = (first[1:] != last[:-1] + _ONE) | (first[1:] == 0)
-            is_run_start[1:] |= (
-                (kind[1:] != kind[:-1]) | (epoch[1:] != epoch[:-1]) | after_damage[1:]
-            )
+            is_run_start[1:] |= (kind[1:] != kind[:-1]) | (epoch[1:] != epoch[:-1])
+            is_run_start[1:] |= after_damage[1:].astype(np.bool_, copy=False)
             first, position, kind = first[is_run_start], position[is_run_start], kind[is_run_start]
             last, epoch, after_damage = (
                 last[np.roll(is_run_start, -1)],

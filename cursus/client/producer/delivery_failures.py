@@ -38,7 +38,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
@@ -112,7 +112,7 @@ class LossTracker:
         self._host = host
         self._flushes: list[Flush] = []
         #: The losses to which more records can be added, by kind of failure.
-        self._open_losses: dict[Hashable, Loss] = {}
+        self._open_losses: dict[tuple[object, ...], Loss] = {}
         #: The losses that no flush has raised, as an ordered set.
         self._unreported: dict[Loss, bool] = {}
         self._counters: WeakKeyDictionary[object, LossCounter] = WeakKeyDictionary()

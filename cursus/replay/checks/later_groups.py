@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, fields, replace
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -260,10 +260,11 @@ class LaterReplay(ConsumerReplay):
         )
         for kind in (LIFECYCLE, RESERVATIONS):
             self._mark_current(kind, result.groups)
-        values = {item.name: getattr(result, item.name) for item in fields(result)}
+        values: dict[str, Any] = {item.name: getattr(result, item.name) for item in fields(result)}
+        values["findings"] = findings
         doubt = next(self._list_uncertainties(result.groups), None)
         later = tuple(self._later_rows.values())
-        return LaterResult(**values | {"findings": findings}, later=later, doubt=doubt)
+        return LaterResult(**values, later=later, doubt=doubt)
 
     def _mark_current(self, kind: str, groups: Mapping[str, GroupState]) -> None:
         """Mark the record of this type that has the highest revision in each group's epoch.

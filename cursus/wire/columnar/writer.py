@@ -148,7 +148,8 @@ def _fixed_width_values(column: TextColumn, width: int) -> NDArray[Any]:
         step = int(start[1] - start[0])
         if step > 0 and (np.diff(start) == step).all():
             return np.ndarray((len(start),), f"V{width}", column.data, int(start[0]), (step,))
-    return sliding_view(column.data, width)[start]
+    values: NDArray[Any] = sliding_view(column.data, width)[start]
+    return values
 
 
 def _copy_values(column: TextColumn, output: Bytes, positions: Int64s) -> None:

@@ -4,7 +4,10 @@ A container shares the network of the host, so the caller must choose free ports
 """
 
 import json
+import shutil
 import subprocess
+import sys
+import sysconfig
 import tomllib
 from contextlib import ExitStack
 from itertools import pairwise
@@ -16,7 +19,9 @@ from campaigns.server.image import download_wheels, install_debian, run_on_host
 
 #: The stand-in for the base image, and the wheels, are kept between runs.
 CACHE = ROOT / "build/image"
-_BASE = "docker.io/library/python:3.11-slim"
+_BASE = f"python:{sysconfig.get_python_version()}-slim"
+#: What the standard library links to.
+_LIBRARIES = "libexpat1,libffi8,libreadline8,libsqlite3-0,libssl3"
 #: Whatever its options say, buildah writes here. So this folder is covered with an empty one.
 _STATE = Path("/var/lib/containers")
 
@@ -67,7 +72,7 @@ class Docker:
 
 
 class Buildah:
-    """The same without a daemon or a registry. Debian with its Python stands in for the base.
+    """The same without a daemon or a registry. Debian with this Python stands in for the base.
 
     Bubblewrap runs the image, because `buildah run` has no `exec`, no process 1 and no read-only
     root in a chroot. Of Docker's options, only ``-e`` and ``-v`` have an effect.
@@ -75,14 +80,18 @@ class Buildah:
 
     def __init__(self, dockerfile: Path, work: Path, cleanup: ExitStack) -> None:
         self._work, self._cleanup = work, cleanup
+        if f"FROM {_BASE}" not in dockerfile.read_text("utf-8") or sys.base_prefix == "/usr":
+            sys.exit(
+                f"This needs the version of Python that {dockerfile.name} names, installed in a "
+                "directory of its own. Run `make clean`, and name one with PYTHON=."
+            )
         if not _STATE.exists():
             _STATE.mkdir()
             cleanup.callback(_STATE.rmdir)
         self._create_base()
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
         needed = project["project"]["dependencies"] + project["build-system"]["requires"]
-        # pip would evaluate a marker for the Python of the host.
-        download_wheels(CACHE / "wheels", *(it.partition(";")[0] for it in needed))
+        download_wheels(Path(sys.executable), CACHE / "wheels", *needed)
         # Only Docker's format keeps the health check.
         options = ["--format=docker", "--pull-never", f"--volume={CACHE}/wheels:/wheels:ro"]
         self._buildah("build", *options, "-f", dockerfile, "-t", "cursus", ROOT)
@@ -105,12 +114,20 @@ class Buildah:
     def _create_base(self) -> None:
         tree = CACHE / "debian"
         if not (pip := tree / "etc/pip.conf").exists():
-            install_debian(tree, "python3,python3-venv,python-is-python3")
+            install_debian(tree, _LIBRARIES)
             pip.write_text("[global]\nno-index = true\nfind-links = /wheels\n")
         box = self._buildah("from", "scratch")
-        run_on_host("cp", "-aT", tree, self._buildah("mount", box))
-        self._buildah("config", "--env=PATH=/usr/sbin:/usr/bin", "--env=LANG=C.UTF-8", box)
-        self._buildah("commit", "--format=docker", "--rm", box, _BASE)
+        root = Path(self._buildah("mount", box))
+        run_on_host("cp", "-aT", tree, root)
+        # As in the real base, Python is in /usr/local.
+        for part in ("bin", "lib"):
+            source, target = Path(sys.base_prefix, part), root / "usr/local" / part
+            others = shutil.ignore_patterns("site-packages")
+            shutil.copytree(source, target, symlinks=True, ignore=others, dirs_exist_ok=True)
+        run_on_host("ldconfig", "-r", root)
+        path = "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin"
+        self._buildah("config", path, "--env=LANG=C.UTF-8", box)
+        self._buildah("commit", "--format=docker", "--rm", box, f"docker.io/library/{_BASE}")
 
     def create_volume(self, name: str, target: str) -> str:
         run_on_host("cp", "-a", self._root + target, self._work / name)

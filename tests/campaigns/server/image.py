@@ -15,7 +15,7 @@ from campaigns.server import guide
 BUILD = ROOT / "build/server"
 #: This tree is kept between runs.
 DEBIAN = BUILD / "debian"
-_RELEASE, _PYTHON = "bookworm", "3.11"
+_RELEASE = "bookworm"
 #: Without procps, so that a unit that needs /bin/kill fails.
 _PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl,restic"
 
@@ -69,16 +69,17 @@ def install_debian(tree: Path, packages: str) -> None:
     run_on_host("unshare", "--mount", "mmdebstrap", *options, _RELEASE, tree, *sources)
 
 
-def download_wheels(folder: Path, *requirements: object) -> None:
-    """Fetch the pinned wheels for Debian's Python, so that its pip needs no network."""
-    download = [sys.executable, "-m", "pip", "download", "--dest", folder]
-    options = [f"--python-version={_PYTHON}", "--only-binary=:all:"]
+def download_wheels(python: Path, folder: Path, *requirements: object) -> None:
+    """Fetch the pinned wheels for ``python``, so that its pip needs no network."""
+    # With --python-version, pip would still evaluate the markers for the Python that runs it.
+    download = [sys.executable, "-m", "pip", "--python", python, "download"]
+    options = ["--dest", folder, "--only-binary=:all:"]
     run_on_host(*download, *options, "--constraint", ROOT / "constraints.txt", *requirements)
 
 
 def _install_cursus(tree: Path) -> None:
     wheel = built_wheel(tree / "root")
-    download_wheels(tree / "root/wheels", wheel)
+    download_wheels(tree / "usr/bin/python3", tree / "root/wheels", wheel)
     offline = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels"
     _run_in_tree(tree, "cd /root", offline, *guide.find_block("systemd", "pip install"))
 

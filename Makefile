@@ -2,6 +2,7 @@
 # Every target first installs what it needs, into .venv inside this checkout.
 
 PYTHON ?= python3
+OLDEST_PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
@@ -16,7 +17,7 @@ FAST = $(or $(TESTS),-m 'not slow')
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
-	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
+	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.15' >&2; exit 1; }
 
 .PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips live-copy fuzz incidents crash simulate programs soak busy survive deployments bench dependencies clean
 
@@ -108,7 +109,7 @@ $(VENV)/kubernetes/.ready: constraints.txt | $(VENV)/kubernetes/bin/pip
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 next-datasette: setup
 	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--only-binary :all: --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
+		--only-binary :all: --target $(VENV)/next datasette==1.0a49 || rm -rf $(VENV)/next
 
 # Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
 # does not stop the report. The tracer slows every start of Python, so it has its own environment.
@@ -248,9 +249,10 @@ deployments: setup
 	@$(CAMPAIGN) deployments
 
 # A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest.
+# The lowest have wheels only for the oldest Python.
 dependencies:
 	@$(CHECK_PYTHON)
-	@$(PYTHON) tools/try_dependencies.py lowest
+	@$(OLDEST_PYTHON) tools/try_dependencies.py lowest
 	@$(PYTHON) tools/try_dependencies.py newest
 
 clean:

@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 60
     # The same container as in ci.yml.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6
@@ -47,7 +47,7 @@ jobs:
     timeout-minutes: 90
     # The guest is built from this container's package sources. Copies of its disk need loop devices.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --volume /dev:/dev
     steps:
       - uses: actions/checkout@v6

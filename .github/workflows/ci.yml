@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 60
     # .ci/run installs Debian's packages as root, and some tests mount folders and make namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6
@@ -38,7 +38,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-          allow-prereleases: true
       - run: make quick
 
   macos-demo:
@@ -50,7 +49,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: make demo
 
   # Windows cannot build a database, so this job reads one that a release has built on Linux.
@@ -63,6 +62,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install --constraint constraints.txt .
       - run: python tests/released/laptop/recorded_query.py

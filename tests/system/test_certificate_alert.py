@@ -88,7 +88,8 @@ def test_a_wrong_layout_is_explained_and_a_skipped_certificate_gets_a_warning(tm
         served.reload(config)
         assert ("was skipped" in caplog.text) == warns, between
     chain.unlink()
-    with pytest.raises(ConfigError, match=r"No such file or directory$"):
+    # Python 3.15 adds the name of the file. No advice on the layout may follow.
+    with pytest.raises(ConfigError, match=r"No such file or directory(: '.*leaf\.pem')?$"):
         Certificate(config)
 
 

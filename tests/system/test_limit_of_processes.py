@@ -85,8 +85,9 @@ def run_python(python, program, folder, room=None, given=""):
 
 @pytest.fixture(scope="module")
 def python():
-    """Root's own Python can be in a folder that is closed to other accounts."""
-    for found in (sys.executable, "/usr/bin/python{}.{}".format(*sys.version_info)):
+    """Root's own Python, or a link to it, can be in a folder that is closed to other accounts."""
+    of_system = "/usr/bin/python{}.{}".format(*sys.version_info)
+    for found in (sys.executable, os.path.realpath(sys.executable), of_system):
         with suppress(OSError):
             done = run_python(
                 found, "import apsw, cursus, threading as t; t.Thread().start()", "/", 0

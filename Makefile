@@ -109,7 +109,7 @@ $(VENV)/kubernetes/.ready: constraints.txt | $(VENV)/kubernetes/bin/pip
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 next-datasette: setup
 	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--only-binary :all: --target $(VENV)/next datasette==1.0a49 || rm -rf $(VENV)/next
+		--only-binary :all: --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
 
 # Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
 # does not stop the report. The tracer slows every start of Python, so it has its own environment.

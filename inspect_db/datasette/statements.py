@@ -6,14 +6,14 @@ An ``AdaptedStatement`` is SQL that may have been rewritten to suit its paramete
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Final
 
+import datasette
 from datasette.database import Results
-from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from inspect_db.datasette import csv_files, queries
@@ -78,6 +78,13 @@ def _fetch(
     return rows, truncated
 
 
+def _create_row(names: Sequence[str], values: Iterable[Any]) -> Any:
+    """Return a row of the class that this release of Datasette expects."""
+    if hasattr(datasette, "Row"):  # the later pre-releases of 1.0
+        return datasette.Row(values, datasette.rows.Columns(names))
+    return datasette.utils.CustomRow(names, dict(zip(names, values, strict=True)))
+
+
 def _as_text(row: Any) -> Any:
     """Convert binary values to text, because Datasette cannot write them to a CSV file."""
     if not any(isinstance(value, bytes) for value in row):
@@ -85,7 +92,7 @@ def _as_text(row: Any) -> Any:
     texts = (
         csv_files.encode_blob_cell(value) if isinstance(value, bytes) else value for value in row
     )
-    return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
+    return _create_row(row.keys(), texts)
 
 
 def _restore_column_names(statement: AdaptedStatement, results: Results, *, keyed: bool) -> Results:
@@ -100,7 +107,7 @@ def _restore_column_names(statement: AdaptedStatement, results: Results, *, keye
         return results
     rows = results.rows
     if keyed:
-        rows = [CustomRow(names, dict(zip(names, row, strict=True))) for row in rows]
+        rows = [_create_row(names, row) for row in rows]
     return Results(rows, results.truncated, [(name,) for name in names])
 
 

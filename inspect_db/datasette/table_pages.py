@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cache
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
 
-from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
 from inspect_db.datasette.cells import MAX_NAME_LENGTH
@@ -64,7 +64,8 @@ def arrange_columns(
         columns[index] | {"description": (columns[index].get("description") or "").replace("`", "")}
         for index in indexes
     ]
-    url = path_with_added_args(request, [("_col", name) for name in documented])
+    added = urlencode([("_col", name) for name in documented])
+    url = f"{request.path}?{'&'.join(filter(None, (request.query_string, added)))}"
     return ArrangedTable(headings, arranged, hidden, url)
 
 

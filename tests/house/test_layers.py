@@ -81,10 +81,6 @@ ALLOWED["cursus.system"] = set()
 #: So is the rule for the arguments of public functions.
 ALLOWED = {part: below | {"cursus.arguments"} for part, below in ALLOWED.items()}
 ALLOWED["cursus.arguments"] = set()
-#: Old names. These two modules import by name, and only when a program uses an old name. So their
-#: imports do not count, and every part may import them.
-FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}
-ALLOWED["cursus.compatibility"] = ALLOWED["cursus.server"]
 #: Only its commands and the recovery talk to a running broker.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
 
@@ -140,8 +136,8 @@ def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
 def _find_imports(items: tuple[tuple[str, str], ...]) -> dict[str, set[str]]:
     sources = dict(items)
     return {
-        module: (set(names_in(source, sources)) & sources.keys()) - {module} - FORWARDING
-        for module, source in {**sources, **dict.fromkeys(FORWARDING, "")}.items()
+        module: (set(names_in(source, sources)) & sources.keys()) - {module}
+        for module, source in sources.items()
     }
 
 
@@ -252,7 +248,7 @@ INSPECTOR_ORDER = (
     "load",
     "opened models pages files diff fleet",
     "fixtures datasette",
-    "cli pytest_plugin __main__",
+    "cli __main__",
 )
 
 

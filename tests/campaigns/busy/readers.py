@@ -238,7 +238,6 @@ OTHERS = {
     "verdict --fill-from": compare_with_backup,
     "findings": list_findings,
     "inventory": lambda site: site.run("inspect-db inventory data"),
-    "index check": lambda site: site.run("inspect-db index check data"),
     "build": build,
     "build --update": update,
     "query": query,

@@ -2,7 +2,7 @@
 
     python tools/record_databases.py VERSION
 
-``record_stored_data.py`` runs this. The result is ``tests/released/VERSION/databases.tar.xz``, with
+``record_stored_data.py`` runs this. The result is ``tests/stored/VERSION/databases.tar.xz``, with
 the evidence, the databases and ``answers.json``. Only commands are used, so that any release can
 run this file.
 """
@@ -135,7 +135,7 @@ def answers(path: str, tables: list[str]) -> dict[str, Any]:
 
 def main(version: str) -> None:
     """Write the archive of one version."""
-    target = ROOT / "tests" / "released" / version / "databases.tar.xz"
+    target = ROOT / "tests" / "stored" / version / "databases.tar.xz"
     if target.exists():
         sys.exit(f"{target} exists. The record of a release is never written again.")
     recorded = {}

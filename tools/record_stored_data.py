@@ -1,12 +1,12 @@
-"""Let the installed Cursus write each kind of file that users keep, for tests/released.
+"""Let the installed Cursus write each kind of file that users keep, for tests/stored.
 
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
 expectations, an export, a backup, a series of backups, a live copy, a recovery, a restored
 directory, the files that accidents leave and a database of each kind (``record_databases.py``) go
-to ``tests/released/VERSION``, and the larger databases of a new schema to
-``tests/released/databases``.
+to ``tests/stored/VERSION``, and the larger databases of a new schema to
+``tests/stored/databases``.
 
 Then replace the three DRAFT texts in ``case.json``.
 """
@@ -73,7 +73,7 @@ PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": 
 
 
 def write(log_dir: str) -> None:
-    """Write the content that tests/released/test_stored_data.py expects."""
+    """Write the content that tests/stored/test_stored_data.py expects."""
     with BlockingRuntime.start(log_dir, SETTINGS) as runtime:
         storage = runtime.storage
         storage.create_topic("parcels", {"partitions": 2, "retention_hours": 1_000_000})
@@ -224,7 +224,7 @@ def store_database(name: str, kept: Path) -> None:
 
 def main(version: str) -> None:
     """Write all files of one version."""
-    kept = ROOT / "tests" / "released" / version
+    kept = ROOT / "tests" / "stored" / version
     kept.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         write(f"{scratch}/logs")

@@ -19,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 #: Together, these tests use every dependency, and run every named query.
 SMOKE = (
-    "tests/released",
+    "tests/stored",
     "tests/inspector/cli/test_terminal.py",
     "tests/inspector/sql/test_every_query.py",
     "tests/inspector/test_opened.py",

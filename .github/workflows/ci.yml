@@ -64,4 +64,4 @@ jobs:
         with:
           python-version-file: .python-version
       - run: python -m pip install --constraint constraints.txt .
-      - run: python tests/released/laptop/recorded_query.py
+      - run: python tests/portability/laptop/recorded_query.py

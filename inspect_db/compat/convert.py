@@ -7,7 +7,7 @@ need not care about types, keys, indexes or views: after the last step, these ar
 current schema. So a step does not change when later schemas are added.
 
 To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
-``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
+``_STEPS``, and store a database of the last release in ``tests/stored/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
 other kind is kept. Schemas 10 to 13 are read in place, so extend ``in_place.py`` too.
 List added and withdrawn names in :mod:`inspect_db.load.publish.additions`.

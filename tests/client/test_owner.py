@@ -20,7 +20,7 @@ from client.help import run
 from client.visiting import RECIPES, WAITING, topic_for
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 
-RELEASED = Path(__file__).parent.parent / "released"
+RELEASED = Path(__file__).parent.parent / "stored"
 ASYNC = {name for name in RECIPES if "Async" in name or name.startswith("cursus.client:")}
 #: Their state would be lost with their connections.
 STATEFUL = {"cursus.client:Consumer", "cursus:AsyncConsumer", "cursus.client:Transaction"}

@@ -1,4 +1,4 @@
-"""Imitate macOS or Windows in a subprocess, for the portability tests in tests/released.
+"""Imitate macOS or Windows in a subprocess, for the tests in tests/portability.
 
 The project's modules get stand-ins for ``os``, ``sys`` and the others, which lack every name that
 typeshed denies to the system. The standard library and the dependencies keep the real modules,

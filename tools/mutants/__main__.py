@@ -39,7 +39,7 @@ TESTS = (
     "tests/restore",
     "tests/inspector/test_durable_outputs.py",
     "tests/inspector/fleet",
-    "tests/released/test_other_systems.py",
+    "tests/portability/test_other_systems.py",
 )
 #: Seconds after which a test hangs. A fast test takes less than half a second.
 TIMEOUT = 15

@@ -21,7 +21,7 @@ from cursus.cli.backup import backup
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "deploy" / "cursus-backup.service"
-RELEASED_UNIT = ROOT / "tests" / "released" / "0.14.0" / "cursus-backup.service"
+RELEASED_UNIT = ROOT / "tests" / "stored" / "0.14.0" / "cursus-backup.service"
 USERS = "operator:hush-hush:*"
 
 

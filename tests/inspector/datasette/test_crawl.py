@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 from support import older_storage
 from support.browse_help import Site
-from support.released_databases import KINDS, recorded_output_of, unpack_release
+from support.stored_databases import KINDS, recorded_output_of, unpack_release
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings

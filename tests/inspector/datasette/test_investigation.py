@@ -15,8 +15,8 @@ import pytest
 from support import database_help as help_
 from support import later_storage
 from support.browse_help import Site, site
-from support.released_databases import SCHEMAS
-from support.released_databases import released_database as released
+from support.stored_databases import SCHEMAS
+from support.stored_databases import stored_database as released
 
 from cursus.formats.record import decode
 from inspect_db import load

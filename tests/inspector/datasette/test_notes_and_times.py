@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 import pytest
 from support import replaced_directories
 from support.browse_help import Site, site
-from support.released_databases import STORED
+from support.stored_databases import STORED
 
 import inspect_db
 from inspect_db.datasette.filters import render_note

@@ -10,8 +10,8 @@ import httpx
 import pytest
 from support import database_help as help_
 from support.browse_help import SERVE, Site, site
-from support.released_databases import unpack_release
 from support.served import environment_of, free_port, running
+from support.stored_databases import unpack_release
 from support.timed_stores import TimedStore
 
 from cursus import layout

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 from support import database_help as help_
 from support.browse_help import Site, site
-from support.released_databases import OLDER, SCHEMAS, released_database
+from support.stored_databases import OLDER, SCHEMAS, stored_database
 
 import inspect_db
 from inspect_db.pages.timeline import event_scan
@@ -125,10 +125,10 @@ def test_a_rejected_commit_is_never_folded():
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema):
-    path = released_database(schema, OLDER)
+    path = stored_database(schema, OLDER)
     with inspect_db.open(path) as opened:
         ((count,),) = opened.sql("select count(at) from events").rows
-    old = Site({"a": path, "b": released_database(schema, "damaged-zero-sector")})
+    old = Site({"a": path, "b": stored_database(schema, "damaged-zero-sector")})
     assert f"<strong>{count} event" in old.page("/-/cursus/a/timeline")
     assert ", partition " in old.page("/-/cursus/b")
 

@@ -8,7 +8,7 @@ import pytest
 from datasette import hookimpl
 from datasette.plugins import pm
 from support.browse_help import Site
-from support.released_databases import DAMAGED, released_database
+from support.stored_databases import DAMAGED, stored_database
 from support.timed_stores import TimedStore, stored_time
 
 import inspect_db
@@ -140,7 +140,7 @@ def test_a_topic_is_last_written_when_its_last_record_says_so(site):
 
 
 def test_without_times_there_is_no_column_and_no_control(site):
-    older = Site({"a": released_database(11, DAMAGED)})
+    older = Site({"a": stored_database(11, DAMAGED)})
     for own, topic in ((site, "topic/untimed"), (older, "topic/orders")):
         assert "Last written" not in own.page(f"{HOME}/{topic}")
         for path in (f"{topic}/records", f"{topic}/0/records", "search?q=old"):

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from support import database_help as help_
-from support.released_databases import OLDER, SCHEMAS, released_database
+from support.stored_databases import OLDER, SCHEMAS, stored_database
 
 from inspect_db.datasette import metadata
 
@@ -19,7 +19,7 @@ def described(path):
 @pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_every_query_runs_on_the_stored_schema(schema):
-    path = released_database(schema, OLDER)
+    path = stored_database(schema, OLDER)
     queries = described(path)["queries"]
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
         answers = {

@@ -10,7 +10,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 from support import database_help as help_
-from support import growing_logs, older_storage, released_databases
+from support import growing_logs, older_storage, stored_databases
 from support.fixture_cases import as_ordinary_user, open_directory, tree  # noqa: F401
 from support.sent_evidence import private, run_inspector, write_reports, write_tar  # noqa: F401
 
@@ -162,10 +162,10 @@ def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("schema", released_databases.SCHEMAS)
+@pytest.mark.parametrize("schema", stored_databases.SCHEMAS)
 def test_a_database_of_an_earlier_release(schema):
-    old = released_databases.released_database(schema, released_databases.DAMAGED)
-    assert diff(old, help_.log_dir(released_databases.DAMAGED)).result == "equal"
+    old = stored_databases.stored_database(schema, stored_databases.DAMAGED)
+    assert diff(old, help_.log_dir(stored_databases.DAMAGED)).result == "equal"
     comparison = diff(old, help_.log_dir(HEALTHY))
     assert list_messages(comparison, "records") == ["orders/0 gains 4 records: offsets 223 to 226"]
 

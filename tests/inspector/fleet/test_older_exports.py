@@ -11,7 +11,7 @@ from support.sent_evidence import run_inspector
 from inspect_db.failure import Failure
 from inspect_db.fleet.query import run_query
 
-RELEASED = Path(__file__).parents[2] / "released"
+RELEASED = Path(__file__).parents[2] / "stored"
 
 
 def unpack_exports(release, folder):

@@ -90,7 +90,7 @@ def test_the_terminal_and_the_browser_show_the_same_steps(logs, history, capsys,
 
 @pytest.mark.slow
 def test_the_rows_of_an_older_database_are_shown_as_they_are(tmp_path, capsys):
-    with tarfile.open(ROOT / "tests/released/0.14.0/databases.tar.xz") as archive:
+    with tarfile.open(ROOT / "tests/stored/0.14.0/databases.tar.xz") as archive:
         (database := tmp_path / "old.db").write_bytes(
             archive.extractfile("./older-release.db").read()
         )

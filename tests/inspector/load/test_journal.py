@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 from support import database_help
 from support.broker_process import BrokerProcess
-from support.released_databases import OLDER, SCHEMAS, released_database
+from support.stored_databases import OLDER, SCHEMAS, stored_database
 
 import inspect_db
 from cursus import layout
@@ -298,7 +298,7 @@ def test_an_update_follows_the_journal(tmp_path):
 
 @pytest.mark.parametrize("schema", [it for it in SCHEMAS if it < 7])
 def test_an_older_database_says_that_it_lacks_the_records(schema):
-    with inspect_db.open(str(released_database(schema, OLDER))) as database:
+    with inspect_db.open(str(stored_database(schema, OLDER))) as database:
         with pytest.raises(Failure, match="inspect-db release built this database, so it does not"):
             database.query("journal_records", key="k")
         sql = "select initialisation from events where event = 'transaction_aborted'"

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from support.released_databases import released_database
+from support.stored_databases import stored_database
 
 FORKED_WORKER = """
 import multiprocessing
@@ -35,7 +35,7 @@ def read():
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [FORKED_WORKER, STOPPED_DATASETTE], ids=["worker", "datasette"])
 def test_the_copy_is_removed_without_atexit(program, tmp_path):
-    command = [sys.executable, "-c", READ + program, released_database(9, "damaged-older-offsets")]
+    command = [sys.executable, "-c", READ + program, stored_database(9, "damaged-older-offsets")]
     copies_while_reading = subprocess.check_output(
         command, env=os.environ | {"TMPDIR": str(tmp_path)}
     )

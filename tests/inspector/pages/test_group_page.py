@@ -4,7 +4,7 @@ import re
 
 import pytest
 from support.browse_help import Site
-from support.released_databases import released_database
+from support.stored_databases import stored_database
 from support.topic_epochs import World
 
 import inspect_db
@@ -21,7 +21,7 @@ def list_headings(page):
 
 @pytest.fixture(scope="module")
 def restarts():
-    return Site({"a": released_database(10, "old-offsets")})
+    return Site({"a": stored_database(10, "old-offsets")})
 
 
 def test_an_old_offset_in_a_new_log_is_shown_as_a_suspicion(restarts):
@@ -44,7 +44,7 @@ def test_other_restarts_raise_no_suspicion(group, restarts):
 
 def test_the_suspicion_needs_no_optional_table():
     rules = {"databases": {"a": {"tables": {"damage": {"allow": False}}}}}
-    site = Site({"a": released_database(10, "old-offsets")}, metadata=rules)
+    site = Site({"a": stored_database(10, "old-offsets")}, metadata=rules)
     assert "may have skipped offsets 0 to 44" in site.page("/-/cursus/a/group/truncated")
 
 

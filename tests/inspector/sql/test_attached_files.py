@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 from support import database_help as help_
-from support.released_databases import DAMAGED, SCHEMAS, released_database
+from support.stored_databases import DAMAGED, SCHEMAS, stored_database
 
 import inspect_db
 from inspect_db.cli.program import cli
@@ -76,7 +76,7 @@ def test_only_the_commits_of_a_live_or_killed_writer_count(mode, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("schema", [*SCHEMAS, None])
 def test_a_kept_database_has_its_users_tables(schema, tmp_path):
-    ours = released_database(schema, DAMAGED) if schema else help_.database_of("small-healthy")
+    ours = stored_database(schema, DAMAGED) if schema else help_.database_of("small-healthy")
     assert_is_read_and_unchanged(
         write(shutil.copyfile(ours, tmp_path / "a.db.kept"), WAL + DEPLOYS)
     )

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from support import database_help as help_
-from support import released_databases
+from support import stored_databases
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
@@ -71,11 +71,11 @@ def test_a_payload_is_whole_text_or_bytes_or_null(tmp_path):
     assert "more than 10 bytes are null" in answer.notes[0]
 
 
-@pytest.mark.parametrize("schema", released_databases.SCHEMAS)
+@pytest.mark.parametrize("schema", stored_databases.SCHEMAS)
 def test_older_databases_have_the_view(schema):
-    name = released_databases.DAMAGED
+    name = stored_databases.DAMAGED
     sql = "select topic, partition, record_offset, key from committed_records order by 1, 2, 3"
-    with inspect_db.open(released_databases.released_database(schema, name)) as database:
+    with inspect_db.open(stored_databases.stored_database(schema, name)) as database:
         found = database.sql(sql).rows
     assert found
     assert found == help_.rows(help_.database_of(name), sql)
@@ -84,7 +84,7 @@ def test_older_databases_have_the_view(schema):
 @pytest.mark.slow
 def test_the_payloads_of_schema_2_are_text(tmp_path):
     path = tmp_path / "old.db"
-    path.write_bytes(released_databases.content(2, released_databases.OLDER))
+    path.write_bytes(stored_databases.content(2, stored_databases.OLDER))
     with closing(sqlite3.connect(path)) as old:
         old.executescript(
             "update build set payload_bytes = 9;"

@@ -4,7 +4,7 @@ import os
 
 from support.database_help import rows
 from support.growing_stores import Store
-from support.released_databases import recorded_json, released_database
+from support.stored_databases import recorded_json, stored_database
 from support.topic_epochs import World
 
 import inspect_db
@@ -96,7 +96,7 @@ def test_only_an_old_offset_in_a_new_log_is_suspected(tmp_path):
 
 
 def test_a_database_of_the_last_schema_gets_the_column_and_keeps_its_values():
-    path, recorded = released_database(10, "old-offsets"), recorded_json(10, "old-offsets")
+    path, recorded = stored_database(10, "old-offsets"), recorded_json(10, "old-offsets")
     assert read_suspicions(path) == sorted(CASES)
     with inspect_db.open(path) as database:
         rows = [list(row[:-1]) for row in database.query("offset_losses").rows]

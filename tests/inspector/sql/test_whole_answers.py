@@ -10,11 +10,11 @@ from importlib.resources import files
 from random import Random
 
 import pytest
-from support.released_databases import (
+from support.stored_databases import (
     OLDER,
     content,
     recorded_json,
-    released_database,
+    stored_database,
     unpack_release,
 )
 from support.topic_epochs import SECOND, World, run_random_actions
@@ -324,7 +324,7 @@ def test_the_table_topics_has_every_setting_of_the_manifest(events, tmp_path):
     [*((schema, 0, None, True) for schema in (2, 4, 5, 6, 7, 8)), (9, 1, "[]", False)],
 )
 def test_an_older_database_says_what_it_lacks(schema, loss_count, write_acl, has_notes):
-    with inspect_db.open(str(released_database(schema, OLDER))) as database:
+    with inspect_db.open(str(stored_database(schema, OLDER))) as database:
         losses = database.query("offset_losses")
         assert len(losses.rows) == loss_count
         for answer in (losses, database.sql("select * from offset_losses")):
@@ -341,7 +341,7 @@ def test_an_older_database_says_what_it_lacks(schema, loss_count, write_acl, has
 def test_the_losses_of_schema_8_can_be_asked_without_conversion():
     name = "offset-goes-backwards"
     with (
-        read_connection(str(released_database(8, name))) as connection,
+        read_connection(str(stored_database(8, name))) as connection,
         connect_as_stored(connection) as old,
     ):
         sql, empty = adapt_to_stored_schema(old, named_queries()["offset_losses"].sql)

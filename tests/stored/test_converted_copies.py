@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.browse_help import Site
 from support.forks import Child
-from support.released_databases import content
+from support.stored_databases import content
 
 import inspect_db
 from inspect_db import models

@@ -8,13 +8,13 @@ from collections import Counter
 import pytest
 from click.testing import CliRunner
 from support import database_help
-from support.released_databases import (
+from support.stored_databases import (
     DAMAGED,
     FIXTURES,
     OLDER,
     SCHEMAS,
     recorded_json,
-    released_database,
+    stored_database,
 )
 
 from inspect_db.cli.program import cli
@@ -47,7 +47,7 @@ def answer(connection, query, expected):
 def test_the_queries_of_schema_2_give_the_recorded_answers(name):
     queries = recorded_json(2, name)["queries"]
     assert len(queries) == 44
-    with read_connection(str(released_database(2, name))) as connection:
+    with read_connection(str(stored_database(2, name))) as connection:
         for query, expected in queries.items():
             found = answer(connection, query, expected)
             if query == "offset_history":
@@ -66,7 +66,7 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
 @pytest.mark.parametrize("name", [OLDER, DAMAGED])
 def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
     assert len(recorded_json(schema, name)["queries"]) > 30
-    with read_connection(str(released_database(schema, name))) as connection:
+    with read_connection(str(stored_database(schema, name))) as connection:
         for query, expected in recorded_json(schema, name)["queries"].items():
             found = answer(connection, query, expected)
             if (schema, query) == (4, "unread"):  # it wrongly left out partitions without a commit
@@ -77,7 +77,7 @@ def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
 
 @pytest.mark.parametrize("form", ["--json", "--jsonl", "--csv"])
 def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
-    done = CliRunner().invoke(cli, ["query", str(released_database(4, OLDER)), "space", form])
+    done = CliRunner().invoke(cli, ["query", str(stored_database(4, OLDER)), "space", form])
     assert done.exit_code == 0, done.output
     assert {"class", "kind", "files", "bytes"} <= set(re.findall(r"\w+", done.stdout))
 
@@ -85,7 +85,7 @@ def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FIXTURES)
 def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
-    path = released_database(2, name)
+    path = stored_database(2, name)
     with read_connection(str(path)) as connection:
         for (table,) in database_help.rows(path, "select distinct tbl_name from sqlite_schema"):
             if re.match("check_q|cm_|kept_|sqlite_", table):
@@ -102,9 +102,9 @@ def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
 @pytest.mark.parametrize("table", ["producer_runs", "unreachable_runs", "replayed_offsets"])
 def test_later_schemas_have_what_only_schema_2_stored(table):
     sql = f"select * from {table}"
-    expected = Counter(database_help.rows(released_database(2, DAMAGED), sql))
+    expected = Counter(database_help.rows(stored_database(2, DAMAGED), sql))
     assert expected
-    for path in (released_database(4, DAMAGED), database_help.database_of(DAMAGED)):
+    for path in (stored_database(4, DAMAGED), database_help.database_of(DAMAGED)):
         with read_connection(str(path)) as connection:
             assert Counter(connection.execute(sql)) == expected
 

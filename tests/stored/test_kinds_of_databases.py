@@ -7,7 +7,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from support.released_databases import KINDS, RELEASES, recorded_output_of, unpack_release
+from support.stored_databases import KINDS, RELEASES, recorded_output_of, unpack_release
 
 import inspect_db
 from cursus.formats import timestamps

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import apsw
 import pytest
-from support.released_databases import KINDS, RELEASES, unpack_release
+from support.stored_databases import KINDS, RELEASES, unpack_release
 
 import inspect_db
 from inspect_db.load.publish.additions import list_additions
@@ -13,7 +13,7 @@ from inspect_db.load.publish.additions import list_additions
 pytestmark = pytest.mark.slow
 
 
-def test_no_released_database_seems_to_have_additions():
+def test_no_stored_database_seems_to_have_additions():
     for release, kind in KINDS:
         path = str(unpack_release(release) / f"{kind}.db")
         with closing(apsw.Connection(path, flags=apsw.SQLITE_OPEN_READONLY)) as connection:

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 from support import database_help
 from support.browse_help import Site
-from support.released_databases import (
+from support.stored_databases import (
     DAMAGED,
     FIXTURES,
     OLDER,
@@ -19,7 +19,7 @@ from support.released_databases import (
     WITHOUT_RECORDS,
     content,
     recorded_json,
-    released_database,
+    stored_database,
 )
 
 import inspect_db
@@ -53,7 +53,7 @@ def test_every_released_schema_has_stored_databases():
 
 @pytest.mark.parametrize("schema", [2, 9])
 def test_its_incomplete_transactions_are_unknown(schema):
-    with inspect_db.open(released_database(schema, "damaged-older-offsets")) as database:
+    with inspect_db.open(stored_database(schema, "damaged-older-offsets")) as database:
         answer = database.sql("select transactional_id, certainty from incomplete_transactions")
     assert answer.rows == [(None, "unknown")]
 
@@ -61,7 +61,7 @@ def test_its_incomplete_transactions_are_unknown(schema):
 @every_schema
 def test_it_has_every_current_column(schema):
     """A new column needs a new schema version and a conversion."""
-    with read_connection(str(released_database(schema, OLDER))) as old:
+    with read_connection(str(stored_database(schema, OLDER))) as old:
         for table, item in schema_objects().items():
             if schema == max(SCHEMAS) or table in OF_THE_BUILD:
                 cursor = old.execute(f"select {', '.join(item.columns)} from {table} limit 1")
@@ -73,7 +73,7 @@ def test_it_has_every_current_column(schema):
 @pytest.mark.parametrize("name", FIXTURES)
 def test_it_has_the_rows_of_a_new_build(schema, name):
     with (
-        read_connection(str(released_database(schema, name))) as old,
+        read_connection(str(stored_database(schema, name))) as old,
         read_connection(str(database_help.database_of(name))) as new,
     ):
         for table, item in schema_objects().items():
@@ -88,7 +88,7 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
             if table in OF_THE_BUILD:
                 sql = f"select count(*) from {table}"
                 assert list(old.execute(sql)) == database_help.rows(
-                    released_database(schema, name), sql
+                    stored_database(schema, name), sql
                 )
                 continue
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
@@ -110,14 +110,14 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
 @every_schema
 @pytest.mark.parametrize("name", [*FIXTURES, WITHOUT_RECORDS])
 def test_it_keeps_the_digest_that_its_release_printed(schema, name):
-    with read_connection(str(released_database(schema, name))) as connection:
+    with read_connection(str(stored_database(schema, name))) as connection:
         assert digest.digest(connection) == recorded_json(schema, name)["digest"]
 
 
 @pytest.mark.slow
 @every_schema
 def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
-    path = released_database(schema, OLDER)
+    path = stored_database(schema, OLDER)
     done = subprocess.run(
         [sys.executable, "-m", "inspect_db", "query", path, "commits_beyond_log_end", "--csv"],
         env=os.environ | {"TMPDIR": str(tmp_path)},
@@ -133,11 +133,11 @@ def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
 
 @pytest.mark.parametrize("schema", SLOW_IF_IN_BETWEEN)
 def test_python_reads_its_verdict_and_attaches_it(schema):
-    path = str(released_database(schema, OLDER))
+    path = str(stored_database(schema, OLDER))
     count = "select count(*) from {}offset_history"
     ((offsets,),) = database_help.rows(database_help.database_of(OLDER), count.format(""))
     with inspect_db.open(
-        str(released_database(schema, DAMAGED)), attached={"other": path}
+        str(stored_database(schema, DAMAGED)), attached={"other": path}
     ) as database:
         assert database.judgement.verdict == "refuses"
         assert database.sql(count.format("other.")).rows == [(offsets,)]
@@ -154,7 +154,7 @@ def test_python_reads_its_verdict_and_attaches_it(schema):
 @every_schema
 @pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
 def test_datasette_serves_it(schema, name):
-    site = Site({"old": released_database(schema, name)})
+    site = Site({"old": stored_database(schema, name)})
     for page in ("", "/group/billing", "/topic/payments", "/topic/payments/0"):
         assert "payments" in site.page(f"/-/cursus/old{page}")
     assert (
@@ -173,13 +173,13 @@ def test_datasette_serves_it(schema, name):
     ("schema", "query"), [(2, "producer_gaps"), (2, "transaction_outcomes"), (4, "behind_damage")]
 )
 def test_an_answer_that_was_not_stored_is_an_error_and_not_empty(schema, query):
-    path = str(released_database(schema, WITHOUT_RECORDS))
+    path = str(stored_database(schema, WITHOUT_RECORDS))
     with inspect_db.open(path) as database, pytest.raises(Failure, match="--records all"):
         database.query(query)
 
 
 def test_records_without_their_metadata_are_not_compared():
-    path = str(released_database(2, OLDER))
+    path = str(stored_database(2, OLDER))
     with inspect_db.open(path) as database, pytest.raises(Failure, match="record metadata"):
         database.query("backup_records", backup=path)
 

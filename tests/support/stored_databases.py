@@ -12,7 +12,7 @@ from pathlib import Path
 
 from support import database_help
 
-STORED = Path(__file__).parents[1] / "released" / "databases"
+STORED = Path(__file__).parents[1] / "stored" / "databases"
 SCHEMAS = sorted(int(path.name.removeprefix("schema-")) for path in STORED.glob("schema-*"))
 OLDER, DAMAGED = "damaged-older-offsets", "damaged-zero-sector"
 FIXTURES = (OLDER, DAMAGED, "values-at-the-edge", "offset-goes-backwards")
@@ -24,7 +24,7 @@ def content(schema, name, kind="db"):
 
 
 @cache
-def released_database(schema, name):
+def stored_database(schema, name):
     """Return the path of a read-only database with this schema version."""
     path = database_help.temporary_folder("cursus-released-") / "old.db"
     path.write_bytes(content(schema, name))

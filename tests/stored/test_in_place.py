@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 from support.browse_help import Site
-from support.released_databases import content, released_database, unpack_release
+from support.stored_databases import content, stored_database, unpack_release
 
 import inspect_db
 from inspect_db import models
@@ -56,7 +56,7 @@ def test_a_statement_can_name_the_main_schema(old, no_room):
 
 
 def test_the_views_have_the_rows_of_a_converted_copy():
-    path = str(released_database(10, "old-offsets"))
+    path = str(stored_database(10, "old-offsets"))
     with read_connection(path) as in_place, read_connection(path, in_place=False) as copy:
         for sql in ("select * from offset_losses", "select * from _group_totals"):
             assert list(in_place.execute(sql)) == list(copy.execute(sql))

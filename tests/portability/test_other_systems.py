@@ -74,7 +74,7 @@ def test_macos_has_the_three_uses_the_client_and_a_broker(project):
 @pytest.mark.slow
 def test_windows_has_the_client_and_built_databases_and_refuses_the_rest(project):
     inspect_db.build(project / "logs", project / "a.db", jobs=1)
-    old = HERE / "databases" / "schema-4" / "offset-goes-backwards.db.xz"
+    old = HERE.parent / "stored" / "databases" / "schema-4" / "offset-goes-backwards.db.xz"
     (project / "old.db").write_bytes(lzma.decompress(old.read_bytes()))
     tool = (HERE.parents[1] / "tools" / "record_interface.py").read_text()
     public = [

@@ -10,9 +10,9 @@ from html import escape
 from types import TracebackType
 from typing import Any, Final, Self
 
-from cursus.arguments import argument_error
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
+from cursus.formats.arguments import argument_error
 from inspect_db.check.judgement import Judgement, read_judgement
 from inspect_db.result_cells import format_cell
 from inspect_db.sql.catalogue import QueryError, get_query_or_table

@@ -60,7 +60,7 @@ def _index_of_codes(codes: Iterable[str]) -> list[str]:
 def findings_page() -> str:
     """The page of all findings, grouped by startup step."""
     from cursus.catalogue import FINDINGS
-    from cursus.findings import EFFECT_ORDER, STEP_NAMES
+    from cursus.catalogue.findings import EFFECT_ORDER, STEP_NAMES
 
     effects = {
         "refuses": "the broker will not start",

@@ -12,6 +12,6 @@ The package ``repair`` and ``keep_records`` replace single files instead, with `
 ``separate_links`` replaces the files that have hard links with copies.
 """
 
-from cursus.system import require_unix
+from cursus.host.system import require_unix
 
 require_unix("a backup", ImportError)

@@ -21,16 +21,16 @@ from typing import Final, Protocol
 
 from cursus import layout
 from cursus.backup.channel import OpenFile
+from cursus.catalogue.findings import Finding
 from cursus.evidence.fs.bad_blocks import read_up_to
 from cursus.evidence.fs.hashing import digest_of_hole, zeros
-from cursus.findings import Finding
 from cursus.formats.segment.offset_index import clear_entries_from
 from cursus.host.attributes import Attributes, restrict_mode
+from cursus.host.system import SEEK_DATA, SEEK_HOLE, sync_to_disk
 from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
-from cursus.system import SEEK_DATA, SEEK_HOLE, sync_to_disk
 
 _CHUNK_BYTES: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.

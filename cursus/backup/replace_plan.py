@@ -40,6 +40,7 @@ from cursus.formats.metadata.access_risks import (
 )
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
+from cursus.host.user_files import DOCUMENT_BYTES
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import find_signs_of_loss
@@ -47,7 +48,6 @@ from cursus.replay.plan import Plan
 from cursus.replay.record_counts import count_readable_records, find_foreign_folders
 from cursus.replay.unwritten_blocks import describe_marked_tails
 from cursus.settings.table import DEFAULTS
-from cursus.user_files import DOCUMENT_BYTES
 
 #: The number of topics that get a line of their own.
 _MAX_TOPIC_LINES: Final = 5
@@ -95,7 +95,7 @@ def _read_recovery(source: str | None) -> _Recovery:
         with open_file(recovery_report.report_path(source)) as file:
             report = json.loads(file.pread(min(file.size, DOCUMENT_BYTES), 0))
         return msgspec.convert(report, _Recovery)
-    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+    except OSError, ValueError, RecursionError, msgspec.MsgspecError:
         return _Recovery()
 
 

@@ -29,9 +29,9 @@ from cursus import layout
 from cursus.backup import channel
 from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
 from cursus.backup.copy_files import BackupError, Source, SourceFile
+from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import find_backup_change, find_first_mismatch, is_unused_backup
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
-from cursus.findings import Finding
 from cursus.host import access
 from cursus.host.attributes import Attributes, DirectChanges
 from cursus.replay.startup import find_marked_tails

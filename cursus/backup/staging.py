@@ -42,14 +42,14 @@ from cursus.formats.recovery import checksum_list
 from cursus.host.access import Account, permission_advice
 from cursus.host.attributes import Attributes, DirectChanges, remove_default_access_list
 from cursus.host.mounts import archive_warning
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 from cursus.replay.unwritten_blocks import describe_marked_tails
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.disk.locks import FileLock, StorageLockedError
 from cursus.storage.errors import reason
 from cursus.storage.metadata.orphan_archive import rename_exclusively
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
 
 T = TypeVar("T")
 

@@ -22,9 +22,9 @@ from cursus.evidence.fs.bad_blocks import read_up_to
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.host.attributes import Attributes
 from cursus.host.room import DiskSpace
+from cursus.host.user_files import NO_FOLDER_SYNC
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import Durable
-from cursus.user_files import NO_FOLDER_SYNC
 
 _CHUNK_BYTES: Final = 1 << 20
 _BLOCK: Final = 4096

@@ -1,4 +1,4 @@
-"""Apply the rule of :mod:`cursus.arguments` to the engine's settings and offsets."""
+"""Apply the rule of :mod:`cursus.formats.arguments` to the engine's settings and offsets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import fields, replace
 from difflib import get_close_matches
 from typing import Any, Final
 
-from cursus.arguments import (
+from cursus.formats.arguments import (
     argument_error,
     read_flag,
     read_integer,

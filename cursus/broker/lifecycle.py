@@ -39,11 +39,11 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from cursus import layout
-from cursus.arguments import argument_error, read_integer
 from cursus.broker.arguments import read_topic_setting
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
+from cursus.formats.arguments import argument_error, read_integer
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
 from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
@@ -238,7 +238,7 @@ class Lifecycle:
                 self._topics.forget(name)
                 try:
                     await self._topics.close(name)
-                except (OSError, StoreError):
+                except OSError, StoreError:
                     may_remove_directory = False  # files in the directory may still be open
             # If only groups are left, a directory with this name does not belong to the topic.
             directory_removed = name not in self.manifest.leftover_directories

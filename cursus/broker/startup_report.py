@@ -17,11 +17,11 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import Finding
 from cursus.console.display import safe_text
 from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.replay.changed_records import CHANGED_ADVICE, RECORD_CHANGED
 from cursus.replay.losses import find_signs_of_loss, is_unsynced_tail, select_faults
 from cursus.replay.openings import Opening, Write

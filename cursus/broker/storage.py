@@ -40,7 +40,7 @@ from cursus.broker.settings import Settings
 from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_slots
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics, find_segment_ends
-from cursus.findings import Step
+from cursus.catalogue.findings import Step
 from cursus.formats.record import Record, require_bytes_fields
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan

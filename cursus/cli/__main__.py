@@ -17,7 +17,7 @@ def main() -> int:
         from cursus.console.stderr import ignore_stderr_failures
 
         ignore_stderr_failures()
-        from cursus.system import require_unix
+        from cursus.host.system import require_unix
 
         require_unix("error: `cursus-storage`", SystemExit)
         from cursus.cli.storage import main as command

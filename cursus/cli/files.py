@@ -13,7 +13,7 @@ _Value = TypeVar("_Value")
 def read_file(name: str, decode: Callable[[bytes], _Value], advice: str = "") -> _Value:
     """Decode the file, or end the command with the name of the file and the cause."""
     from cursus.console.display import safe_text
-    from cursus.user_files import read_limited
+    from cursus.host.user_files import read_limited
 
     try:
         return decode(read_limited(name))

@@ -18,7 +18,7 @@ from cursus.cli.help_layout import RECOVERY_COMMANDS
 from cursus.cli.hints import hint_for_wrong_option
 from cursus.cli.lazy_group import Commands
 from cursus.cli.output import ReaderGoneError, discard_stdout, print_wrapped
-from cursus.system import require_unix
+from cursus.host.system import require_unix
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
 TASKS: Final = {
@@ -104,9 +104,9 @@ def run() -> int:
         if isinstance(error, click.UsageError) and error.ctx is not None:
             click.echo(f"try: {error.ctx.command_path} --help", err=True)
         return error.exit_code
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return _INTERRUPTED
-    except (ReaderGoneError, BrokenPipeError):
+    except ReaderGoneError, BrokenPipeError:
         discard_stdout()
         return _PIPE_CLOSED
     except OSError as error:

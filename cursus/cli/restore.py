@@ -37,8 +37,8 @@ from cursus.cli.target import (
 from cursus.console.name_lists import join_first, join_with_and
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

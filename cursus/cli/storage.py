@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from cursus import __version__
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
 from cursus.console.progress_line import show_on_terminal
 from cursus.console.repeated_values import describe_repeated_values
@@ -42,7 +43,6 @@ from cursus.evidence.inventory_json import (
     problems_document,
 )
 from cursus.evidence.live_copy import UpdateRunningError, describe_change, guard_change
-from cursus.findings import FormatError
 from cursus.formats.json.canonical import Writable, encode_pretty
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
@@ -182,7 +182,7 @@ def _create_report(
     require_log_directory(log_dir)
     try:
         result = confirmed_report(log_dir, make_report, list_concerns)
-    except (InventoryError, FormatError):
+    except InventoryError, FormatError:
         _warn_of_later_release(log_dir)
         raise
     if any(map(_may_stem_from_later_release, list_concerns(result))):
@@ -408,7 +408,7 @@ def _write_stderr(text: str) -> None:
         if sys.stderr is not None:
             sys.stderr.write(text)
             sys.stderr.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
 
 

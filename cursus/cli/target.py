@@ -28,7 +28,7 @@ from cursus.cli.output import print_client_warnings, print_message, warn_no_effe
 from cursus.cli.typos import add_suggestion
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_user_text
-from cursus.user_files import SETTINGS_BYTES, read_limited
+from cursus.host.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError

@@ -1,4 +1,4 @@
-"""Apply the rule of :mod:`cursus.arguments` to the arguments that only the client has."""
+"""Apply the rule of :mod:`cursus.formats.arguments` to the arguments that only the client has."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from datetime import date
 from typing import Any, Final
 
-from cursus.arguments import argument_error, read_seconds, to_flag, to_number, to_word, warn
 from cursus.client.errors import InvalidRequest
+from cursus.formats.arguments import argument_error, read_seconds, to_flag, to_number, to_word, warn
 from cursus.wire.compression import Compression
 from cursus.wire.tls import client_context
 

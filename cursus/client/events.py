@@ -21,7 +21,6 @@ from typing import Final
 
 import msgspec
 
-from cursus.arguments import read_flag, to_flag, to_number
 from cursus.client.arguments import require_client
 from cursus.client.batches import FetchedPage, Record
 from cursus.client.client import Client
@@ -41,6 +40,7 @@ from cursus.client.network.connection import FRAME_SEPARATOR
 from cursus.client.network.requests import Attempts, encode_command, to_bytes
 from cursus.client.record_fields import check_event_lengths
 from cursus.client.refusal_text import describe_refusal
+from cursus.formats.arguments import read_flag, to_flag, to_number
 from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal

@@ -27,7 +27,7 @@ from weakref import WeakSet
 
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
 from cursus.client.introspection import running_loop
-from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
+from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_EXIT_SECONDS: Final = 0.5

@@ -24,7 +24,7 @@ from weakref import WeakSet
 from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.loop_affinity import forked_error
-from cursus.system import UNIX, call_after_fork, detect_fork
+from cursus.host.system import UNIX, call_after_fork, detect_fork
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
@@ -93,7 +93,7 @@ class Portal:
         _portals.add(self)
         self._is_closing = False
         #: A faster form of :meth:`require_running`. It misses a fork from C code, so the caller
-        #: must check ``cursus.system.SAME_PROCESS`` too.
+        #: must check ``cursus.host.system.SAME_PROCESS`` too.
         self.is_open = True
         #: Keeps a call from starting after :meth:`close` has cancelled all tasks. It would hang.
         self._submit_lock = threading.RLock()

@@ -11,10 +11,10 @@ from contextlib import suppress
 from operator import index
 from typing import Any, Final
 
-from cursus.arguments import argument_error, to_number
 from cursus.client.batches import Extras
 from cursus.client.errors import BrokerFailed, CursusError, OutcomeUnknown, invalid_request_error
 from cursus.client.network.requests import is_scalar, to_bytes
+from cursus.formats.arguments import argument_error, to_number
 from cursus.formats.record import MAX_TEXT
 from cursus.wire.command import CommandPayload
 

@@ -11,12 +11,12 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
-from cursus.arguments import argument_error
 from cursus.client.errors import BrokerFailed
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
 from cursus.console.name_lists import join_first
 from cursus.formats import timestamps
+from cursus.formats.arguments import argument_error
 
 _START: Final = re.compile(r"(\d+):(\d+):(\d+)")
 

@@ -31,7 +31,6 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 
 import msgspec
 
-from cursus.arguments import argument_error, to_number
 from cursus.client.batch_watch import BatchWatch
 from cursus.client.errors import (
     BrokerFailed,
@@ -57,6 +56,7 @@ from cursus.client.network.requests import (
     encode_command,
     to_bytes,
 )
+from cursus.formats.arguments import argument_error, to_number
 from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload

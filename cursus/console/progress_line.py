@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from cursus.console import progress
-from cursus.system import UNIX
+from cursus.host.system import UNIX
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5

@@ -20,9 +20,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.evidence.inventory import Inventory, ScanSegment, Topic, take_inventory
 from cursus.evidence.inventory_json import inventory_document
-from cursus.findings import Finding
 from cursus.formats.json.canonical import Writable
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay import startup

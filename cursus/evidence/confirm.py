@@ -34,12 +34,12 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, TypeVar
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.progress import stage
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.location import Archived, Location
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.parallel_scan import plan
-from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay import partial
 from cursus.replay.interfaces import Entry

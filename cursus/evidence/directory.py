@@ -33,6 +33,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple, Self
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import find_first_mismatch
 from cursus.evidence.errors import LogDirectoryError as LogDirectoryError
 from cursus.evidence.fs.bad_blocks import BadBlocks
@@ -56,9 +57,9 @@ from cursus.evidence.fs.read_buffer import OnBytes, OnHole
 from cursus.evidence.live_copy import name_current_backup, pin_backup
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
-from cursus.findings import Finding
 from cursus.formats.metadata.checkpoints import MAX_NUMBER_BYTES
 from cursus.formats.segment.offset_index import IndexPrefix
+from cursus.host.system import require_unix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import (
     Entry,
@@ -68,7 +69,6 @@ from cursus.replay.interfaces import (
     Visit,
 )
 from cursus.replay.verdicts import startup_step_of_log
-from cursus.system import require_unix
 
 _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
@@ -245,7 +245,7 @@ class LogDirectory:
         path = log_dir if isinstance(log_dir, str) else log_dir.path
         try:
             at_path, open_status = status_of(path), os.fstat(self._fd)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return (at_path.st_dev, at_path.st_ino) == (open_status.st_dev, open_status.st_ino)
 

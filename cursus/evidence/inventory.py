@@ -28,7 +28,7 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.formats.metadata import checkpoints

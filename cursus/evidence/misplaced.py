@@ -24,7 +24,7 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import record
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence

@@ -26,18 +26,18 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.evidence import detect
 from cursus.evidence.misplaced import was_renamed
-from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.record import MAGIC
 from cursus.formats.segment.columns import record_prefix
 from cursus.host.access import WRITE_IN_DIRECTORY, Account
+from cursus.host.system import UNIX
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from cursus.replay.survey import guard
-from cursus.system import UNIX
 
 if UNIX:
     import pwd
@@ -253,7 +253,7 @@ def _is_valid(evidence: Evidence, entry: Entry) -> bool:
         prefix = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)
         topic_and_partition = prefix.removeprefix(MAGIC)
         return topic_and_partition in evidence.read(entry.path, _HEAD_BYTES)
-    except (UnreadableError, FormatError):
+    except UnreadableError, FormatError:
         return False
 
 

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import NamedTuple, Self
 
+from cursus.catalogue.findings import Finding
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.findings import Finding
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import Entry, Evidence, OpenSource, SegmentRef, SegmentScan, Visit
 

@@ -50,7 +50,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record_fields import (
     FIELDS,
     MAX_EPOCH,
@@ -404,7 +404,7 @@ def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
         raise unsupported_format_error(data[start : min(end, start + 4)])
     try:
         return _decode_fast(data, start, end)
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         # A field is too long or a number is out of range. The slow decoder finds out which field.
         return _decode_slow(data[start:end])
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.layout import MAX_PARTITION
 
 MAX_EPOCH: Final = 2**63 - 1

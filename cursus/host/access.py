@@ -16,7 +16,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.shell import quote
-from cursus.system import UNIX
+from cursus.host.system import UNIX
 
 if UNIX:
     import pwd
@@ -91,7 +91,7 @@ def has_access_list(file: int | str) -> bool:
     """Check whether a file has a POSIX ACL. Its group bits are then only the ACL's mask."""
     try:
         os.getxattr(file, "system.posix_acl_access")
-    except (AttributeError, OSError):  # only Linux has this function
+    except AttributeError, OSError:  # only Linux has this function
         return False
     return True
 

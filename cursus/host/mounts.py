@@ -12,7 +12,7 @@ import sys
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
-from cursus.system import O_PATH
+from cursus.host.system import O_PATH
 
 #: The kinds of storage that are not persistent. The words complete "The directory is ...".
 Volatile = Literal["in memory", "in the container's own layer"]

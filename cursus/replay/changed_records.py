@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from cursus.findings import Finding, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile, Slots, States
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.finding_limits import MAX_FINDINGS

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
+from cursus.catalogue.findings import Finding
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.replay.interfaces import SegmentScan
 
 MISMATCH: Final = "record_identity_mismatch"

@@ -25,10 +25,10 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, Lost, finding
 from cursus.console.display import shorten
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, Lost, finding
 from cursus.formats import timestamps
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.manifest import TopicDefinition

@@ -22,7 +22,7 @@ from dataclasses import replace
 from math import ceil
 from typing import Final
 
-from cursus.findings import Finding, Step, finding
+from cursus.catalogue.findings import Finding, Step, finding
 from cursus.formats.segment import offset_index
 from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, UnreadableError

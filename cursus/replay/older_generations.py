@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 
 from cursus import layout
-from cursus.findings import Finding, FormatError, finding
+from cursus.catalogue.findings import Finding, FormatError, finding
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import SNAPSHOT
 from cursus.formats.consumer_offsets.records import ConsumerRecord, quote_name
@@ -150,7 +150,7 @@ def read_migrated_groups(
         data = evidence.read(entry.path, topic_manifest.MAX_BYTES)
         raw_records = msgspec.json.decode(data, type=_Migration).records
         records = [consumer_metadata.decode(bytes(item)) for item in raw_records]
-    except (UnreadableError, FormatError, msgspec.MsgspecError, RecursionError):
+    except UnreadableError, FormatError, msgspec.MsgspecError, RecursionError:
         return ()
     return tuple(item for item in records if item.type != SNAPSHOT)
 

@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from cursus.findings import Step
+from cursus.catalogue.findings import Step
 from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.replay.interfaces import Entry
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.segment.record_checksums import INTACT
 from cursus.replay.changed_records import RECORD_CHANGED, check_batch, open_checksums
 from cursus.replay.changes.storage_state import PartitionKey

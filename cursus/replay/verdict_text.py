@@ -20,10 +20,10 @@ from typing import Final, Protocol
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import STEP_NAMES, Finding, Lost
 from cursus.console.display import safe_text
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity, format_range
-from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial
 from cursus.replay.changed_records import RECORD_CHANGED

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from cursus.findings import EFFECT_ORDER, STEP_NAMES, Effect, Finding, Step
+from cursus.catalogue.findings import EFFECT_ORDER, STEP_NAMES, Effect, Finding, Step
 
 Verdict = Literal[
     "starts_clean", "starts_with_repairs", "starts_with_damage", "undetermined", "refuses"

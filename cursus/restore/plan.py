@@ -28,11 +28,11 @@ from itertools import islice
 from typing import Any, Final
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.client import Client, Description, GroupStatus, InvalidRequest
 from cursus.client.client import encode_command
 from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
-from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest

@@ -41,7 +41,7 @@ from cursus.formats.recovery import jsonl, salvage_report
 from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.jsonl import RecordLine, from_json_data
 from cursus.formats.recovery.salvage_report import Report, Salvaged
-from cursus.user_files import read_limited
+from cursus.host.user_files import read_limited
 
 #: Called with the name of a stage, and the number of records that it has just finished.
 Progress = Callable[[str, int], None]

@@ -49,11 +49,11 @@ from cursus.backup.channel import (
 from cursus.backup.copy_files import log_bytes
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
+from cursus.host.system import O_TMPFILE
 from cursus.server.backup_facts import FactRecorder
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus
 from cursus.storage.errors import StoreError, reason
-from cursus.system import O_TMPFILE
 
 log = logging.getLogger("cursus.server.cuts")
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cursus.evidence.gc_tuning import collect_rarely, keep_freed_memory, return_freed_memory
-from cursus.system import raise_descriptor_limit
+from cursus.host.system import raise_descriptor_limit
 
 #: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
 #: each system call of the event loop. It must therefore be shorter than one request, or a busy loop

@@ -18,8 +18,8 @@ import yaml
 
 from cursus.formats.json.syntax_errors import normalize_error
 from cursus.formats.user_text import decode_user_text
+from cursus.host.user_files import read_limited
 from cursus.settings.table import ConfigError
-from cursus.user_files import read_limited
 
 MAX_BYTES: Final = 4 << 20
 #: A few lines of aliases can stand for billions of values.
@@ -93,7 +93,7 @@ def from_python(value: object) -> Node:
     """Take a value as if a JSON file contained it. A path is text. Raises :class:`ConfigError`."""
     try:
         return _parse_json(json.dumps(value, default=os.fspath))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise ConfigError(
             "give text, a path, a number, a bool, or a list or dict of them"
         ) from None
@@ -186,7 +186,7 @@ def _parse_yaml(text: str) -> Node:
             "value with special characters"
         )
         raise _syntax_error(text, mark.index if mark else 0, "YAML", advice) from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigError("not valid YAML; put single quotes around a value with \\U") from None
     if len(roots) > 1:
         raise ConfigError(

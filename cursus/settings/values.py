@@ -20,7 +20,7 @@ from decimal import Decimal
 from types import MappingProxyType
 from typing import Any, Final
 
-from cursus.arguments import to_flag
+from cursus.formats.arguments import to_flag
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
@@ -115,7 +115,7 @@ def _parse_number(text: str) -> Decimal:
     # Helm writes large numbers as 1.073741824e+09. A float would round the largest of them.
     try:
         number = Decimal(int(text, 0) if re.fullmatch(r"[-+]?0[xob]\w{1,80}", text) else text)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         number = Decimal("nan")
     if not number.is_finite():
         raise ConfigError(f"{text[:40]!r} is not a number; write it without separators or a unit")

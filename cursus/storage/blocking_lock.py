@@ -41,10 +41,10 @@ from threading import Lock, RLock
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
+from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 from cursus.storage.disk.locks import LastWriter, LastWriterFile
 from cursus.storage.disk.loop_affinity import forked_error
 from cursus.storage.errors import StoreError
-from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Self
 
-from cursus.arguments import read_number
+from cursus.formats.arguments import read_number
 from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock

@@ -19,7 +19,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import INCIDENTS, Trait, codes_with
-from cursus.findings import WORSE_THAN_A_CRASH, Finding
+from cursus.catalogue.findings import WORSE_THAN_A_CRASH, Finding
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.replay import release
 from cursus.replay.changed_records import RECORD_CHANGED

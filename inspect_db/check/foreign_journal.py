@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.replay.checks.transactions import make_empty_replay
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import JOURNAL_STEP

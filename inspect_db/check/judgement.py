@@ -21,10 +21,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from cursus.catalogue.findings import Finding, Lost
 from cursus.evidence import confirm, detect
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.location import Location
-from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import (
     NOT_EXAMINED,

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.formats.recovery.salvage_report import Difference, LostKeys, Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 

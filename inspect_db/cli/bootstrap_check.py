@@ -115,7 +115,7 @@ def command(
     from cursus.client import CursusError
     from cursus.client.network.address import parse_address
     from cursus.formats.recovery.expectations import decode
-    from cursus.user_files import read_limited
+    from cursus.host.user_files import read_limited
 
     try:
         host = parse_address(target.broker)[0]

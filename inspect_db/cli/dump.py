@@ -13,7 +13,7 @@ from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_lines, print_message
 
 if TYPE_CHECKING:
-    from cursus.findings import Finding
+    from cursus.catalogue.findings import Finding
     from inspect_db.files.dump import Row
 
 
@@ -51,7 +51,7 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
     Example:
       inspect-db dump /var/lib/cursus/__transaction_state.journal --jsonl
     """
-    from cursus.findings import Finding
+    from cursus.catalogue.findings import Finding
     from cursus.replay import verdict_text
     from inspect_db import sources
     from inspect_db.files import dump

@@ -24,7 +24,7 @@ from inspect_db.cli.output import (
 )
 
 if TYPE_CHECKING:
-    from cursus.findings import Finding
+    from cursus.catalogue.findings import Finding
     from cursus.replay.startup_config import StartupConfig
 
 

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from cursus.console.display import safe_text
+from cursus.host.system import UNIX
 from cursus.replay.partial import REPORTS
-from cursus.system import UNIX
 from inspect_db import sources
 from inspect_db.bootstrap.steps import quote
 from inspect_db.db.database import open_database, read_connection, read_source_path

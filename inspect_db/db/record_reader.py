@@ -28,12 +28,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
 from cursus.evidence.detect import require_log_directory
 from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.files import EvidenceFile
 from cursus.evidence.fs.location import Location
-from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.metadata.aggregate_files import VERSION_LENGTH
 from cursus.formats.segment import older_records
@@ -178,7 +178,7 @@ def find_file(connection: SqlConnection, file_id: int) -> KnownFile | None:
             inode=from_number(inode),
             segment=bool(segment),
         )
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise ReadRefused(
             f"the row of file {file_id} contains a value that a build never writes; "
             "build the database again"

@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import Finding
 from cursus.console.terminal import format_quantity, format_range
-from cursus.findings import Finding
 from cursus.replay import verdict_text
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side

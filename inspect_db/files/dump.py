@@ -31,13 +31,13 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding, FormatError, finding
 from cursus.console.display import decode_start, keep_mark, mark_payload, safe_text
 from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.findings import Finding, FormatError, finding
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets import records as consumer_metadata

@@ -28,8 +28,8 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence.fs.identity import is_inside
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
 from inspect_db.db.database import read_connection

@@ -16,9 +16,9 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.catalogue import INCIDENTS
+from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.replay.losses import may_hide_loss, select_faults
 from inspect_db.check.assessment import Assessment, Offer
 from inspect_db.check.judgement import Judgement

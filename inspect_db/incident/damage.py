@@ -18,7 +18,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.recovery.salvage_report import ChangedRecord
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.changes.storage_state import PartitionKey

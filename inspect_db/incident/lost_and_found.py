@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import StoragePart, find_involved_parts

@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.evidence.fs.location import Location
 from cursus.evidence.inventory import InventoryError
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.host.processes import connect_to_parent
 from cursus.replay.interfaces import Evidence

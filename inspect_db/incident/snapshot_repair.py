@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition

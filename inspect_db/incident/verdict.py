@@ -54,6 +54,7 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, Lost
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.shell import quote
@@ -61,7 +62,6 @@ from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.evidence.live_copy import freeze_backups
-from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay import verdict_text

@@ -19,15 +19,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.fs.files import names_in
-from cursus.findings import Finding
 from cursus.formats.metadata import access_risks
 from cursus.formats.recovery import incomplete_transactions, positions, salvage_report
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.formats.topic_pattern import topic_matches
+from cursus.host.user_files import read_limited
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.finding_limits import format_names
@@ -35,7 +36,6 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import is_exempt_from_retention
 from cursus.replay.plan import Plan
 from cursus.replay.survey.rescued import RESCUED
-from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
@@ -696,7 +696,7 @@ def _list_offset_steps(
 def _read_positions(file: str) -> set[positions.Position] | None:
     try:
         return set(positions.decode(read_limited(file)).positions)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -704,7 +704,7 @@ def _probe_file(path: str) -> Literal["present", "absent", "inaccessible"]:
     """Check whether a regular file is at ``path``."""
     try:
         return "present" if stat.S_ISREG(os.stat(path).st_mode) else "absent"
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return "absent"
     except OSError:
         return "inaccessible"

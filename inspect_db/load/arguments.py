@@ -1,4 +1,4 @@
-"""Apply the rule of :mod:`cursus.arguments` to the options of :func:`inspect_db.build`."""
+"""Apply the rule of :mod:`cursus.formats.arguments` to the options of :func:`inspect_db.build`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from cursus.arguments import (
+from cursus.formats import timestamps
+from cursus.formats.arguments import (
     ArgumentError,
     argument_error,
     log,
@@ -17,7 +18,6 @@ from cursus.arguments import (
     to_word,
     warn,
 )
-from cursus.formats import timestamps
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import ConfigError

@@ -31,8 +31,8 @@ from typing import Final
 from cursus import layout
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes, DirectChanges
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.failure import Failure
 

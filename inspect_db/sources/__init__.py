@@ -37,7 +37,7 @@ from cursus.console.display import safe_text
 from cursus.console.name_lists import join_first
 from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
-from cursus.system import UNIX, require_unix
+from cursus.host.system import UNIX, require_unix
 from inspect_db.failure import Failure, MachineFailure
 from inspect_db.sources import cases, folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
@@ -324,5 +324,5 @@ def _is_database(path: str) -> bool:
 def _is_archive(path: str) -> bool:
     try:
         return detect_file_type(path) in ARCHIVES
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

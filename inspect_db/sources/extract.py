@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from cursus.system import UNIX
+from cursus.host.system import UNIX
 
 if UNIX:
     import fcntl

@@ -29,11 +29,11 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
 from cursus.evidence import detect
 from cursus.evidence.fs.files import entries_at, names_in, open_file
 from cursus.evidence.fs.location import Location
-from cursus.findings import FormatError
 from cursus.formats import record
 from cursus.formats.segment import later_records, older_records
 from inspect_db.failure import Failure
@@ -220,5 +220,5 @@ def _read_first_topic(path: str) -> str:
             _layout, older_record = older
             return os.fsdecode(older_record.topic)
         return os.fsdecode(later_records.decode(data).topic)
-    except (OSError, FormatError):
+    except OSError, FormatError:
         return ""

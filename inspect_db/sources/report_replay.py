@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding, FormatError, finding
+from cursus.catalogue.findings import Finding, FormatError, finding
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, OffsetItem
 from cursus.formats.consumer_offsets.records import ConsumerRecord, TopicSnapshot

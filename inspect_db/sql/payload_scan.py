@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from inspect_db.db.record_reader import (
     EvidenceReader,

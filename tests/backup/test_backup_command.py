@@ -30,11 +30,11 @@ from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.confirm import open_and_check
 from cursus.host.room import DiskSpace
+from cursus.host.system import O_TMPFILE
 from cursus.replay.verdict_text import summarize_findings
 from cursus.server import backup_endpoint
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
-from cursus.system import O_TMPFILE
 from inspect_db.cli.program import run
 
 LOG = f"rides/{layout.segment_log(0, 0)}"

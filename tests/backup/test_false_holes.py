@@ -16,7 +16,7 @@ from cursus.backup import trees
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.evidence.fs.files import open_file
-from cursus.system import SEEK_DATA, SEEK_HOLE
+from cursus.host.system import SEEK_DATA, SEEK_HOLE
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]

@@ -25,8 +25,8 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.settings import Settings
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame

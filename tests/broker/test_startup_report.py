@@ -23,8 +23,8 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import judge
 from cursus.broker.startup_report import CHANGES, count_losses, report_startup
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import finding
 from cursus.catalogue.traits import ACTION_KINDS
-from cursus.findings import finding
 from cursus.formats.record import Record
 from cursus.replay.plan import Plan
 from inspect_db import fixtures

@@ -10,7 +10,7 @@ from support.database_help import rows
 
 import inspect_db
 from campaigns.incidents.stores import find_slot
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record, decode
 
 

@@ -19,12 +19,12 @@ from support.archives import unpack_tar
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import FormatError
 from cursus.cli import storage as cli
 from cursus.evidence import directory as walk
 from cursus.evidence import inventory as inv
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.inventory_json import orphan_document
-from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import records as cm
 from cursus.formats.consumer_offsets.keys import REGISTRATION, OffsetItem
 from cursus.formats.record import Record, encode_frame

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from client.help import run
-from cursus import arguments
 from cursus import client as aio
 from cursus.client import BrokerFailed, Extras, InvalidRequest, NotFound, RecordsLost, loop_thread
 from cursus.client.sync import Client, Consumer, Producer, Transaction
+from cursus.formats import arguments
 from cursus.testing import Broker
 
 ADVICE = "use one consumer and one group for each topic"

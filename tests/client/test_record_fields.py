@@ -14,9 +14,9 @@ import cursus
 from client.help import run
 from cursus import client as aio
 from cursus import errors as official
-from cursus.arguments import warn_of_raw_bytes
 from cursus.client import BrokerFailed, Extras, InvalidRequest, OutcomeUnknown, RecordsLost
 from cursus.client.sync import Client, Consumer, EventStore, Producer
+from cursus.formats.arguments import warn_of_raw_bytes
 from cursus.testing import Broker
 
 LONG = 65_536

@@ -12,7 +12,7 @@ from cursus.cli.target import resolve_target
 from cursus.client.errors import is_low_disk_refusal
 from cursus.client.network.requests import pause_before_retry
 from cursus.client.sync import Client, Consumer, EventStore, Producer
-from cursus.connecting import call_seconds, connect_arguments
+from cursus.official.connecting import call_seconds, connect_arguments
 from cursus.testing import Broker
 
 SHORTAGE = "9 bytes would leave 1 free; 5 have to stay"

@@ -15,13 +15,13 @@ import pytest
 from support.sources import ByteSourceBase
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.console.display import safe_bytes, safe_text
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs import listing
 from cursus.evidence.fs import lock_probe as use
 from cursus.evidence.fs.entry_findings import report_unreadable
 from cursus.evidence.fs.read_buffer import ShortReadError, Window, read_exactly
-from cursus.findings import Finding
 from cursus.layout import FileKind
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, UnreadableError

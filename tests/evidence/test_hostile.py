@@ -32,9 +32,9 @@ from support.segment_scans import (
 from support.sources import ByteSourceBase
 
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.findings import FormatError
 from cursus.formats import record, timestamps
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.json import canonical as canonical_json

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cursus.catalogue import look_up_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import (
     MAX_RECORD_BYTES,
     MIN_RECORD_BYTES,

@@ -14,9 +14,9 @@ import pytest
 import cursus.client
 from cursus.broker.settings import UpkeepSettings
 from cursus.catalogue import FINDINGS, REFUSALS, FindingCode, Refusal
+from cursus.catalogue.findings import Lost, finding
 from cursus.catalogue.traits import ACTION_KINDS
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Lost, finding
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.startup import plan
 from cursus.storage.log_settings import LogSettings

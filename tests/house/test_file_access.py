@@ -195,6 +195,6 @@ def test_every_sync_goes_through_one_function() -> None:
         for path in (*SOURCES, *INSPECTOR)
         if touches(path.read_text("utf-8")) & {"os.fsync", "os.fdatasync"}
     }
-    assert found == {"cursus/system.py"}
+    assert found == {"cursus/host/system.py"}
     syncing = [path.name for path in GUARDED if "sync_to_disk" in path.read_text("utf-8")]
     assert syncing == ["durable.py"]

@@ -16,71 +16,40 @@ from house.syntax import is_name, nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 
-#: Each part may import itself and what stands in its row.
-ALLOWED = {
-    "cursus": set(),
-    "cursus.catalogue": set(),
-    "cursus.findings": set(),
-    "cursus.layout": set(),
-    "cursus.formats": {"cursus.findings", "cursus.layout"},
-    "cursus.wire": {"cursus.findings", "cursus.layout", "cursus.formats"},
-    "cursus.replay": {"cursus.findings", "cursus.layout", "cursus.formats", "cursus.wire"},
-    "cursus.evidence": {
-        "cursus.findings",
-        "cursus.layout",
-        "cursus.formats",
-        "cursus.wire",
-        "cursus.replay",
-    },
+#: The parts from the bottom up, as in docs/design.md, each with the parts that it may import.
+#: Importing a part permits what that part may import, too.
+BELOW = {
+    "cursus.layout": "",
+    "cursus.console": "",
+    "cursus.catalogue": "",
+    "cursus.formats": "layout console catalogue",
+    "cursus.host": "formats",
+    "cursus.wire": "formats",
+    "cursus.settings": "host",
+    "cursus.replay": "wire settings",
+    "cursus.evidence": "replay",
+    "cursus.storage": "replay",
+    "cursus.broker": "evidence storage",
+    "cursus.backup": "evidence storage",
+    "cursus.server": "broker backup",
+    "cursus.client": "wire host",
+    "cursus.restore": "client",
+    "cursus.official": "client",
+    "cursus": "official",
+    "cursus.config": "official",
+    "cursus.errors": "official",
+    "cursus.types": "official",
+    "cursus.testing": "server",
+    "cursus.cli": "server restore",
+    "inspect_db": "evidence",
 }
-ALLOWED["cursus.storage"] = ALLOWED["cursus.evidence"]
-ALLOWED["cursus.broker"] = ALLOWED["cursus.storage"] | {"cursus.evidence", "cursus.storage"}
-ALLOWED["cursus.backup"] = ALLOWED["cursus.broker"]
-ALLOWED["cursus.server"] = ALLOWED["cursus.broker"] | {"cursus.broker", "cursus.backup"}
-ALLOWED["cursus.cli"] = ALLOWED["cursus.server"] | {"cursus.server", "cursus.client", "cursus"}
-ALLOWED["cursus.client"] = {"cursus.findings", "cursus.layout", "cursus.wire", "cursus.formats"}
-ALLOWED["cursus.restore"] = ALLOWED["cursus.client"] | {"cursus.client"}
-ALLOWED["cursus.cli"] |= {"cursus.restore"}
-#: The names of the official client: a thin layer over ours, loaded when it is used.
-OFFICIAL = {
-    f"cursus.{name}"
-    for name in (
-        *("admin", "async_consumer", "async_eventstore", "async_producer", "config"),
-        *("connecting", "consumer", "errors", "eventstore", "metrics", "offsets", "producer"),
-        *("transaction", "types"),
-    )
-}
-ALLOWED |= dict.fromkeys(OFFICIAL, OFFICIAL | {"cursus.client", "cursus.wire", "cursus.formats"})
-ALLOWED["cursus"] = OFFICIAL
-#: The bench stands on evidence and replay, never on what writes broker storage.
-ALLOWED["inspect_db"] = (ALLOWED["cursus.evidence"] | {"cursus", "cursus.evidence"}) - {
-    "cursus.wire"
-}
-#: The configuration is below replay, so that broker and inspector read it with the same code.
-ALLOWED["cursus.settings"] = {"cursus.findings", "cursus.layout", "cursus.formats"}
-for _part, _below in ALLOWED.items():
-    if _part == "cursus.replay" or "cursus.replay" in _below:
-        ALLOWED[_part] = _below | {"cursus.settings"}
-#: Files outside a log directory. What only computes (``formats``, ``replay``) has no use for them.
-ALLOWED["cursus.user_files"] = {"cursus.formats"}
-for _part in ("settings", "storage", "backup", "restore", "cli"):
-    ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.user_files"}
-ALLOWED["inspect_db"] |= {"cursus.user_files"}
-#: The rules about accounts, room and mounts, which the broker and the inspector share.
-ALLOWED["cursus.host"] = {"cursus.layout", "cursus.formats", "cursus.settings"}
-for _part in ("evidence", "storage", "broker", "backup", "server", "cli"):
-    ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.host"}
-ALLOWED["inspect_db"] |= {"cursus.host"}
-ALLOWED["cursus.testing"] = {"cursus.settings", "cursus.host", "cursus.server"}
-for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
-    ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue", "cursus.console"}
-ALLOWED["cursus.console"] = set()
-#: What differs between operating systems is below everything.
-ALLOWED = {part: below | {"cursus.system"} for part, below in ALLOWED.items()}
-ALLOWED["cursus.system"] = set()
-#: So is the rule for the arguments of public functions.
-ALLOWED = {part: below | {"cursus.arguments"} for part, below in ALLOWED.items()}
-ALLOWED["cursus.arguments"] = set()
+ALLOWED: dict[str, set[str]] = {}
+for _part, _names in BELOW.items():
+    _direct = {f"cursus.{name}" for name in _names.split()}
+    ALLOWED[_part] = _direct.union(*(ALLOWED[it] for it in _direct))
+#: The startup check only computes, and the inspector reads files.
+ALLOWED["cursus.replay"] -= {"cursus.host"}
+ALLOWED["inspect_db"] -= {"cursus.wire"}
 #: Only its commands and the recovery talk to a running broker.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
 

@@ -14,7 +14,7 @@ from house.syntax import is_name, nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 EXEMPT = {
-    "cursus/system.py": "runs the handlers of a fork once, whichever thread notices it",
+    "cursus/host/system.py": "runs the handlers of a fork once, whichever thread notices it",
     "cursus/storage/disk/locks.py": "locks of files, against other processes",
     "cursus/storage/disk/durable.py": "a thread may append while the fsync of another one fails",
     "cursus/console/progress.py": "only asks whether it runs in the main thread",

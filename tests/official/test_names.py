@@ -33,7 +33,7 @@ from cursus import (
     TruncateTopicOptions,
     ValidationError,
 )
-from cursus.producer import fnv1a32
+from cursus.official.producer import fnv1a32
 
 CONNECTION = (
     "compression_type='none', tls_cert_path=None, tls_key_path=None, principal=None, "

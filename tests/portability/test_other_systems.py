@@ -23,7 +23,8 @@ from support.broker_process import BrokerProcess
 from support.other_systems import F_FULLFSYNC, imitation
 
 import inspect_db
-from cursus import layout, system
+from cursus import layout
+from cursus.host import system
 from inspect_db import fixtures, sources
 from inspect_db.db.database import read_only_uri
 
@@ -182,7 +183,7 @@ import os
 del os.SEEK_DATA, os.SEEK_HOLE, os.O_PATH, os.O_TMPFILE, os.memfd_create, os.copy_file_range
 
 import inspect_db
-from cursus import system
+from cursus.host import system
 from cursus.backup.staging import back_up
 from cursus.host.mounts import find_volatile_storage
 

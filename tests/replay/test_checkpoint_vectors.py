@@ -19,8 +19,8 @@ from support.producer_runs import count_runs
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding, FormatError
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Finding, FormatError
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files as af
 from cursus.formats.metadata import checkpoints

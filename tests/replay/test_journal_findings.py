@@ -8,8 +8,8 @@ import pytest
 from support.journal_vectors import GOLDEN
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import FormatError
 from cursus.formats.metadata.journal import PAYLOAD_START, Message, StagedRecord, Transaction
 from cursus.replay.checks.journal_scan import JournalProblem, JournalScan
 from cursus.replay.checks.transactions import (

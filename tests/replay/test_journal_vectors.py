@@ -17,8 +17,8 @@ from support.sources import ByteSourceBase
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import journal as tj

@@ -17,8 +17,8 @@ from support.segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Finding
 from cursus.formats.segment import offset_index
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog

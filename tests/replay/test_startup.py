@@ -16,9 +16,9 @@ from support.store_help import Topics
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.catalogue.findings import EFFECT_ORDER, finding
 from cursus.catalogue.traits import ACTION_KINDS
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.metadata import journal, manifest

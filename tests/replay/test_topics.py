@@ -13,8 +13,8 @@ from support.database_help import FIXTURES
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Finding
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record, encode_frame

@@ -15,7 +15,7 @@ FROM_C = "import os, support.forks; os.fork = support.forks.fork_from_c\n"
 #: Put this before a program to make it detect forks as it does on macOS, by its process ID.
 BY_PROCESS_ID = (
     "import sys; real, sys.platform = sys.platform, 'darwin'\n"
-    "import cursus.system; sys.platform = real\n"
+    "import cursus.host.system; sys.platform = real\n"
 )
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from cursus.broker.startup_repairs import StartupRepairer
+from cursus.catalogue.findings import Finding
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Finding
 from cursus.replay.changes.planner import Planner
 from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
 from cursus.replay.checks.segments import CheckedLog

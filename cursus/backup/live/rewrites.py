@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.fs.files import open_file
-from cursus.findings import FormatError
 from cursus.formats import record, timestamps
 from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
 from cursus.replay.checks.journal_scan import JournalScan, scan_journal

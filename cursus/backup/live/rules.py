@@ -27,7 +27,7 @@ from cursus.backup.copy_files import BackupError
 from cursus.backup.live import removals, rewrites
 from cursus.backup.live.source import UpdateSource
 from cursus.backup.live.state import CopiedFile, CopiedTopic, State, classify, identify, take_stamp
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind

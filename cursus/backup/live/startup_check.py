@@ -20,9 +20,9 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.state import CopiedFile, read_document
+from cursus.catalogue.findings import Finding
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.files import DIRECTORY_FLAGS
-from cursus.findings import Finding
 from cursus.replay import startup
 from cursus.replay.checks.checkpoints import check_hwm
 from cursus.replay.checks.journal_scan import scan_journal
@@ -58,7 +58,7 @@ def read_scans(side: Path) -> Scans:
     """Return the scans of a side, or none if they cannot be read."""
     try:
         return read_document(side / SCANS, Scans)
-    except (OSError, BackupError):
+    except OSError, BackupError:
         return {}
 
 

@@ -48,8 +48,8 @@ from cursus.backup.live.state import (
     write_document,
 )
 from cursus.backup.staging import describe_os_error, retry_lost_cuts
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.live_copy import BACKUP, CURRENT, STATE
-from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints, manifest
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode

@@ -42,7 +42,7 @@ import msgspec
 from cursus import layout
 from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import (
     REGISTRATION,

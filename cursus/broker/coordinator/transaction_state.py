@@ -32,7 +32,7 @@ from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.broker.topics import Topics
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record

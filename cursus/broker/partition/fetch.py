@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 
 from cursus.broker.partition.partition import Partition
 from cursus.broker.partition.visibility import Visibility
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record, decode
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.frames import RecordFrames, sliding_view

@@ -30,12 +30,12 @@ from sys import exception
 from types import CoroutineType
 from typing import Any, TypeVar
 
-from cursus.arguments import to_number
 from cursus.client import introspection
 from cursus.client.batches import Record
 from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, RecordOwner
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
+from cursus.formats.arguments import to_number
 
 _Taken = TypeVar("_Taken")
 

@@ -33,7 +33,7 @@ from cursus.client.consumer.partitions import Partitions
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.errors import CursusError
 from cursus.client.introspection import ExecutionContext
-from cursus.system import call_after_fork
+from cursus.host.system import call_after_fork
 
 #: The reader of a blocking consumer is in another thread and sets no event, so a handover polls.
 _POLL_SECONDS: Final = 0.02

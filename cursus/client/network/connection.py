@@ -38,7 +38,7 @@ from cursus.client.errors import (
     encoding_error,
     error_from_reply,
 )
-from cursus.system import detect_fork
+from cursus.host.system import detect_fork
 from cursus.wire.command import CommandPayload
 from cursus.wire.connection import ClientConnection, Negotiated, Reply, State, Violation
 from cursus.wire.error_reply import ErrorReply
@@ -104,7 +104,7 @@ def _has_second_frame(frame: bytes) -> bool:
     """
     try:
         return msgspec.json.decode(frame, type=_Status).status == "OK"
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return False
 
 

@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
-from cursus.arguments import read_seconds, warn_of_addresses, warn_of_raw_bytes
 from cursus.client.errors import (
     ClientClosed,
     ConnectionFailed,
@@ -36,6 +35,7 @@ from cursus.client.network.enum_names import (
     has_enum_members,
     is_name_field,
 )
+from cursus.formats.arguments import read_seconds, warn_of_addresses, warn_of_raw_bytes
 from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.arguments import PROBE_FIELD, command_payload
 from cursus.wire.command import CommandPayload
@@ -271,7 +271,7 @@ async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: flo
     try:
         payload = encode_command(Command.DESCRIBE, {"topic": value, PROBE_FIELD: True})
         await Attempts(client, timeout).send_with_retries(client.shared, Command.DESCRIBE, payload)
-    except (NotFound, InvalidRequest):
+    except NotFound, InvalidRequest:
         return await resolve_name(client, "topic", topic, timeout)
     return value
 

@@ -39,7 +39,6 @@ from types import CoroutineType, ModuleType, TracebackType
 from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
-from cursus.arguments import read_flag, read_number, read_seconds, warn
 from cursus.client.arguments import read_acks, read_interval, require_client
 from cursus.client.batches import Extras
 from cursus.client.client import Client, LazyConnection
@@ -88,9 +87,10 @@ from cursus.client.producer.sender import (
 )
 from cursus.client.record_fields import read_extras
 from cursus.console.terminal import format_quantity
+from cursus.formats.arguments import read_flag, read_number, read_seconds, warn
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
-from cursus.system import SAME_PROCESS
+from cursus.host.system import SAME_PROCESS
 from cursus.wire.batch import MAX_RECORDS
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that senders can send.
@@ -591,7 +591,7 @@ class Producer:
                     await self._fetch_partition_count(topic)
         except NotFound:
             return  # the topic is still missing, so the next batch tries again
-        except (CursusError, TimeoutError):
+        except CursusError, TimeoutError:
             pass  # leave it to the next refusal or the periodic refresh, and delay no more batches
         stale_topics.discard(topic)
 

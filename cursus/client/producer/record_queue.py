@@ -30,7 +30,6 @@ from typing import Final
 
 import msgspec
 
-from cursus.arguments import argument_error, read_number, warn
 from cursus.client.arguments import read_topic
 from cursus.client.batches import Extras
 from cursus.client.errors import ClientClosed, InvalidRequest, NotAccepted
@@ -38,6 +37,7 @@ from cursus.client.network.requests import to_bytes
 from cursus.client.producer.delivery_failures import LossTracker
 from cursus.client.producer.sender import Batch, Receipt, cancelled_error
 from cursus.client.record_fields import read_extras
+from cursus.formats.arguments import argument_error, read_number, warn
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 
 #: Approximate size of a record without its value and key, and maximum size of a whole record.

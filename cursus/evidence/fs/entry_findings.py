@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from cursus import layout
-from cursus.findings import Effect, Finding, Step, finding
+from cursus.catalogue.findings import Effect, Finding, Step, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay.finding_limits import FindingLimit, type_name
 from cursus.replay.interfaces import Entry

@@ -42,6 +42,7 @@ from itertools import filterfalse
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, finding
 from cursus.evidence.fs.entry_findings import report_concurrent_change, report_unreadable
 from cursus.evidence.fs.files import (
     DIRECTORY_FLAGS,
@@ -51,11 +52,10 @@ from cursus.evidence.fs.files import (
     open_preserving_atime,
     status_of,
 )
-from cursus.findings import Finding, finding
 from cursus.formats.metadata.checkpoints import MAX_NUMBER_BYTES
+from cursus.host.system import raise_descriptor_limit
 from cursus.layout import FileKind, ParsedName
 from cursus.replay.interfaces import Entry
-from cursus.system import raise_descriptor_limit
 
 #: Maximum depth of the listing. A broker creates nothing below depth 3.
 MAX_DEPTH: Final = 16

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from cursus import layout
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.crc32c import crc32c
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
 from cursus.formats.segment.text_column import Mask, UInt64s

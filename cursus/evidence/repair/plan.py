@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import join_first
 from cursus.evidence import parallel_scan
 from cursus.evidence.fs.bad_blocks import FAILING_DISK
@@ -17,7 +18,6 @@ from cursus.evidence.repair.lost_records import (
     list_suspects,
 )
 from cursus.evidence.repair.originals import OriginalsSearch, RecordRange, RepairedLog
-from cursus.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.repeated_records import find_resent_records, report_repeats
 from cursus.replay.clean_stop import may_checkpoints_lag

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import FormatError, Lost
 from cursus.console.terminal import format_quantity, format_range
 from cursus.evidence.fs.bad_blocks import COPY_WITH_DDRESCUE, FAILING_DISK
-from cursus.findings import FormatError, Lost
 from cursus.formats import crlf
 from cursus.formats.segment.later_records import decode
 from cursus.formats.zero_tail import SECTOR

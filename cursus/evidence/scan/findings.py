@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+from cursus.catalogue.findings import Effect, Finding, Lost, Severity, finding
 from cursus.evidence.scan.damage_cause import DAMAGE_ADVICE
-from cursus.findings import Effect, Finding, Lost, Severity, finding
 from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.replay.finding_limits import FindingLimit
 from cursus.replay.interfaces import SegmentRef

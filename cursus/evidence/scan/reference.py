@@ -41,6 +41,7 @@ from typing import Final, Literal
 
 import numpy as np
 
+from cursus.catalogue.findings import FormatError, Lost
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.bad_blocks import BLOCK_BYTES, BadBlockError
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
@@ -55,7 +56,6 @@ from cursus.evidence.scan.findings import NO_OFFSET, ScanFindings
 from cursus.evidence.scan.index_comparison import IndexComparison
 from cursus.evidence.scan.older_records import OlderRecords
 from cursus.evidence.scan.resync import BATCH_BYTES, BATCH_RECORDS, FramesAfterDamage
-from cursus.findings import FormatError, Lost
 from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import later_records
 from cursus.formats.segment.columns import record_prefix

@@ -27,10 +27,10 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.read_buffer import Window
 from cursus.evidence.scan.older_records import OlderRecords
-from cursus.findings import FormatError
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
 from cursus.formats.segment import later_records
 from cursus.formats.segment.columns import RecordColumns
@@ -244,7 +244,7 @@ class FramesAfterDamage:
                     break
                 data = self._window.get(position + 4, length)
                 decoded = decode_any(data, topic, partition)
-            except (FormatError, BadBlockError):
+            except FormatError, BadBlockError:
                 break
             # ``extended_record`` is the record of a later release, if its layout is known.
             if (record := decoded.extended_record or decoded.record) is not None:

@@ -31,8 +31,8 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import keys as consumer_keys
 from cursus.formats.consumer_offsets import records as version_1

@@ -43,8 +43,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder, foreign_records
 from cursus.formats.consumer_offsets.keys import (

@@ -27,8 +27,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.findings import FormatError
 from cursus.formats.json.syntax_errors import normalize_error
 
 MAX_DEPTH: Final = 64
@@ -347,7 +347,7 @@ def try_compact_fast(value: object) -> bytes | None:
     """
     try:
         text = msgspec.json.encode(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     for char, escaped in _EXTRA_ESCAPES.items():
         if char[0] in text:  # a search for one byte is much faster than a replacement

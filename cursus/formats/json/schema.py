@@ -26,7 +26,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import base64_text
 from cursus.formats.json.canonical import INT64, UINT64, JsonValue, Number, Writable

@@ -37,7 +37,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import UINT64, JsonError, JsonValue, Number
 from cursus.formats.json.schema import Member, Reader, Table
@@ -90,7 +90,7 @@ def decode_later_hwm(data: bytes) -> int | None:
     """Return the high watermark in the JSON form of later releases, or ``None`` for other bytes."""
     try:
         members = _READER.read_object(canonical_json.parse(data), _LATER_HWM)
-    except (JsonError, FormatError):
+    except JsonError, FormatError:
         return None
     return members["hwm"] if members["version"] == 2 and len(data) <= MAX_NUMBER_BYTES else None
 

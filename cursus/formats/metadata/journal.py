@@ -47,8 +47,8 @@ import msgspec
 from msgspec import field, structs
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.crc32c import crc32c
 from cursus.formats.json import canonical as canonical_json

@@ -22,7 +22,7 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.schema import Member, Reader, Table
 from cursus.formats.metadata import manifest as topic_manifest

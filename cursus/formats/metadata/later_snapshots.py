@@ -25,7 +25,7 @@ import hashlib
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.crc32c import crc32c
 from cursus.formats.metadata.aggregate_files import VERSION_LENGTH, AggregateSnapshot
 

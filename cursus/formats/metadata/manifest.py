@@ -50,8 +50,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import INT64, UINT64, JsonError, JsonValue, Number
 from cursus.formats.json.schema import Member, Reader, Table, to_json_object

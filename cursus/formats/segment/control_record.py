@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record
 
 PAYLOAD: Final = b"__cursus_txn_control_marker__"

@@ -28,7 +28,7 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import record as cdm2
 from cursus.formats.crc32c import crc32c
 from cursus.formats.record import Record

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, cast
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.crc32c import crc32c
 from cursus.formats.record import MAGIC, Record, decode, unsupported_format_error
 from cursus.formats.record_fields import FIELDS, FieldReader

@@ -25,9 +25,9 @@ from dataclasses import dataclass, replace
 from msgspec import structs
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
-from cursus.findings import FormatError
 from cursus.formats import record as record_format
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem
 from cursus.formats.consumer_offsets.records import ConsumerRecord

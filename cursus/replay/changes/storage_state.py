@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from msgspec import structs
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import partition_of
 from cursus.formats.consumer_offsets.records import ConsumerRecord

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cursus.catalogue import FINDINGS
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.checks.consumer_state import ConsumerResult
 

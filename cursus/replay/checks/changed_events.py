@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from cursus import layout
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files
 from cursus.formats.record import Record

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, finding
 from cursus.formats.consumer_offsets.records import quote_name
 from cursus.layout import INTERNAL_TOPIC, name_sort_key
 from cursus.replay.checks.consumer_state import GroupState

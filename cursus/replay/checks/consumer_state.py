@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Final, Literal
 
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC

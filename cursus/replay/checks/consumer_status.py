@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.display import shorten
-from cursus.findings import Finding, finding
 from cursus.replay.checks.consumer_state import Failure, RecoveryStatus
 from cursus.replay.finding_limits import FindingLimit
 from cursus.replay.interfaces import SegmentRef

@@ -26,9 +26,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
-from cursus.findings import FormatError
 from cursus.formats import crlf, timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import journal as journal_format

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT
 from cursus.formats.consumer_offsets.later_records import LIFECYCLE, RESERVATIONS, GroupRecord

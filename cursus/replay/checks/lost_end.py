@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
 from cursus.replay.checks.checkpoints import HwmCheckpoint, reports_torn_tail

@@ -25,8 +25,8 @@ from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, Lost, finding
 from cursus.console.terminal import format_range
-from cursus.findings import Finding, Lost, finding
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.survey.numbered import find_too_short_segments

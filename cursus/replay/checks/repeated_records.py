@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, finding
 from cursus.formats.record import Record
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.text_column import Mask

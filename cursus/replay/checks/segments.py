@@ -23,8 +23,8 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, Lost, Step, finding
 from cursus.console.terminal import format_range
-from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.changed_records import index_by_offset

@@ -29,9 +29,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from cursus.catalogue.findings import Finding, Severity, finding
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, Severity, finding
 from cursus.formats.record import Record
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay

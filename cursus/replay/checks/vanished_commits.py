@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.display import shorten
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, finding
 from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.topic_lives import TopicLives

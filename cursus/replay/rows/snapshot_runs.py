@@ -34,7 +34,7 @@ from typing import Final, cast
 import cramjam
 import msgspec
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as consumer_records

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.formats.recovery import replace_record
 from cursus.replay.interfaces import Evidence, UnreadableError
 

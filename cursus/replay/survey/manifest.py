@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from cursus import layout
+from cursus.catalogue.findings import Finding, FormatError, finding
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, FormatError, finding
 from cursus.formats.json.canonical import INT64
 from cursus.formats.metadata import later_manifest
 from cursus.formats.metadata import manifest as topic_manifest

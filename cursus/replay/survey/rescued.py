@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.layout import FileKind, RescuedName
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.survey.manifest import ManifestReplay

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding, FormatError, Lost, finding
+from cursus.catalogue.findings import Finding, FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.segment import offset_index
 from cursus.layout import FileKind

@@ -33,8 +33,8 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding, FormatError, finding
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding, FormatError, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileClass, FileKind

@@ -30,7 +30,7 @@ from cursus import layout
 from cursus.broker.coordinator.group_membership import MAX_MEMBER_ID
 from cursus.broker.partition.fetch import BlockedError, Fetched, fetch
 from cursus.broker.partition.partition import Partition
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.record import decode
 from cursus.formats.segment.frames import RecordFrames
@@ -484,7 +484,7 @@ async def encode_pages(
                 await partition.log.require_readable(offset, page.next)
             except DamagedRecordError as error:
                 raise _damage_error(error) from error
-            except (StoreError, OSError):  # the records have been removed since the fetch
+            except StoreError, OSError:  # the records have been removed since the fetch
                 pass
         raise
 

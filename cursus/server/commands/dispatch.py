@@ -14,7 +14,7 @@ import logging
 import traceback
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.server.commands.publish import publish_batch
 from cursus.server.commands.registry import COMMANDS, required_permissions
 from cursus.server.context.request import Call

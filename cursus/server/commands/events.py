@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 from cursus import layout
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.broker.topics import partition_of
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.record import Record
 from cursus.formats.segment.frames import RecordFrames

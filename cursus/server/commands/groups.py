@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.broker.coordinator.group_membership import FencedError, HandoverRequest, Member, Members
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.topic_pattern import topic_matches

@@ -26,7 +26,7 @@ from cursus import layout
 from cursus.broker.coordinator.transaction_coordinator import PRODUCER_PREFIX
 from cursus.broker.partition.aggregates import NotReadyError, PrefetchedDigests
 from cursus.broker.partition.partition import Accepted
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.json.canonical import quote
 from cursus.formats.metadata.manifest import TopicDefinition

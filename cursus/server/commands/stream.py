@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import Final
 
 from cursus.broker.partition.partition import Partition
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.server.commands.consume import (
     FetchArguments,
     RecordWaiter,
@@ -112,7 +112,7 @@ class Stream:
             if error.reply.code == "OFFSET_OUT_OF_RANGE":
                 self._close_reason = "offset_out_of_range"
                 details = "".join(f" {n}={fields[n]}" for n in ("requested", "earliest", "latest"))
-        except (StoreError, FormatError):
+        except StoreError, FormatError:
             pass
         if self._partition.log.closed:
             self._close_reason = self._close_reason or "removed"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.schema import to_json_object

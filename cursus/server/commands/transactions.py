@@ -16,7 +16,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.broker.coordinator.group_membership import FencedError
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata.journal import Transaction
 from cursus.server.commands.groups import get_offsets_text, resolve_group_topic
 from cursus.server.commands.publish import ANY_PARTITION, choose_partition, parse_partition

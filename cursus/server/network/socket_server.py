@@ -18,9 +18,9 @@ from typing import Final, Self
 
 from cursus.broker.settings import ENGINE_KEYS, Settings
 from cursus.broker.storage import Storage
+from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
-from cursus.findings import FormatError
 from cursus.server.context.services import Services
 from cursus.server.network import listener
 from cursus.server.network.connection import Connection

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import Any
 
+from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 from cursus.storage.errors import StoreError
-from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 _fork_count = 0
 

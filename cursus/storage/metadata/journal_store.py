@@ -36,7 +36,7 @@ from types import MappingProxyType
 from typing import Final
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy
@@ -430,7 +430,7 @@ class JournalStore:
                     lengths[name] = len(frame)
                 file.fsync()
             self._files.rename(temporary, self._path)
-        except (OSError, FormatError):
+        except OSError, FormatError:
             discard(self._files, temporary)
             raise
         return lengths

@@ -40,7 +40,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json.canonical import UINT64
 from cursus.formats.metadata import manifest as manifest_format
 from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition
@@ -336,7 +336,7 @@ class ManifestStore:
             ) from error
         try:
             self._save({**self._definitions, name: definition})
-        except (StoreError, FormatError):
+        except StoreError, FormatError:
             self._directories.forget_intent(name)
             raise
         self._pending.add(name)

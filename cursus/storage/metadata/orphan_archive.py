@@ -32,7 +32,7 @@ from typing import Final, Protocol
 
 from cursus import layout
 from cursus.formats.metadata.manifest import check_topic_name
-from cursus.user_files import sync_folder
+from cursus.host.user_files import sync_folder
 
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _RENAME_NOREPLACE: Final = 1  # from linux/fs.h

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.layout import FileKind
 from cursus.replay.survey.topics import is_leftover

@@ -316,7 +316,7 @@ def encode_columns_as_batch(head: BatchHead, runs: Sequence[RecordColumns]) -> P
 def decode_frames_to_columns(frames: RecordFrames) -> RecordColumns:
     """Decode frames with the fastest codec that can read them.
 
-    Raises :class:`cursus.findings.FormatError` for an invalid frame.
+    Raises :class:`cursus.catalogue.findings.FormatError` for an invalid frame.
     """
     if not len(frames):
         return from_records([], [], [])

@@ -29,7 +29,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.segment.text_column import Bytes
 from cursus.wire.batch import BatchHead

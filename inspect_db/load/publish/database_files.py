@@ -11,8 +11,8 @@ from typing import Final
 
 import apsw
 
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 
 #: How long to wait for the transaction of another program.
 LOCK_WAIT_MS: Final = 3000

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 import cursus
 from cursus.catalogue import FINDINGS
-from cursus.findings import Finding, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.formats import timestamps
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import CheckResult

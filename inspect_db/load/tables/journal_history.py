@@ -29,7 +29,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Envelope, Message, StagedRecord, Transaction
 from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
@@ -75,7 +75,7 @@ def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
             return None
         # Profile "B" accepts every payload version, also those of later releases.
         return tj.decode(payload, versions=VERSIONS["B"])
-    except (OSError, FormatError):
+    except OSError, FormatError:
         return None
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.checkpoints import check_hwm

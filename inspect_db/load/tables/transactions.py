@@ -19,8 +19,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from cursus import layout
+from cursus.catalogue.findings import FormatError
 from cursus.console.progress import tick
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import JsonError
@@ -149,7 +149,7 @@ def _read_state(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
         payload = _read_payload(evidence, frame)
         # Profile "B" accepts every payload version, also those of later releases.
         state = transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
-    except (OSError, FormatError):
+    except OSError, FormatError:
         return None  # the journal has changed since it was scanned
     return None if state is None else transaction_journal.pack_staged(state)
 
@@ -165,7 +165,7 @@ def _out_of_range_time(
         return None
     try:
         payload = canonical_json.parse(_read_payload(evidence, frame))
-    except (OSError, JsonError):
+    except OSError, JsonError:
         return None  # the journal has changed since it was scanned
     body = payload.get("transaction") if isinstance(payload, dict) else None
     written = body.get(field) if isinstance(body, dict) else None

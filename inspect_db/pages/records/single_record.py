@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.segment.later_records import LAYOUTS
 from cursus.formats.segment.versions import decode_any

@@ -14,7 +14,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import (

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest

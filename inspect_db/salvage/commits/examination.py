@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.progress import stage
-from cursus.findings import FormatError
 from cursus.formats.segment.record_checksums import CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence

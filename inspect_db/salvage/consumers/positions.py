@@ -35,10 +35,10 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import FormatError
 from cursus.console.terminal import format_range
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.evidence.fs.bad_blocks import read_with_zeros
-from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import keys as consumer_keys
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, REGISTRATION, SNAPSHOT

@@ -23,8 +23,8 @@ import msgspec
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.checksums import may_fail_checksum
-from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import later_manifest
@@ -84,7 +84,7 @@ def read_declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefin
             topic_manifest.normalize_policy(item.policy)
         if any(map(_has_damaged_name, msgspec.json.decode(data)["topics"])):
             return None
-    except (OSError, ValueError, FormatError, canonical_json.JsonError, msgspec.MsgspecError):
+    except OSError, ValueError, FormatError, canonical_json.JsonError, msgspec.MsgspecError:
         return None
     return {item.name: item for item in topics}
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from cursus.formats.consumer_offsets.later_records import RESERVATIONS
 from cursus.layout import FileKind
 from cursus.replay import release

@@ -29,7 +29,7 @@ from typing import Final, Literal, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as transaction_journal
 from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record

@@ -36,10 +36,10 @@ from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.vectorized import revisit
-from cursus.findings import FormatError
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
 from cursus.formats.segment import older_records
 from cursus.formats.segment.columns import record_prefix

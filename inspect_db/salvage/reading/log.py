@@ -25,7 +25,7 @@ from itertools import compress, repeat
 import numpy as np
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
@@ -429,7 +429,7 @@ class Log:
         try:
             data = self.evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
             return checkpoints.decode_any_hwm(data)
-        except (FormatError, UnreadableError):
+        except FormatError, UnreadableError:
             return 0
 
 

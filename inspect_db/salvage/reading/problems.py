@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import find_backup_change
-from cursus.findings import Finding
 from cursus.layout import FileKind
 from cursus.replay.checks.lost_end import KnownEnd, list_ends_in_indexes
 from cursus.replay.interfaces import Evidence

@@ -18,8 +18,8 @@ from typing import IO, Final
 from cursus import layout
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery import salvage_report
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
+from cursus.host.system import sync_to_disk
+from cursus.host.user_files import sync_folder
 from inspect_db.failure import Failure
 
 _DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600

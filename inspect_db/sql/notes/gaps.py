@@ -22,9 +22,9 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import Finding
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
-from cursus.findings import Finding
 from cursus.replay.losses import RECORD_CHANGED, SIGN_CODES, find_backup_change, find_signs_of_loss
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema import schema_objects

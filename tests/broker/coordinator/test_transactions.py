@@ -21,8 +21,8 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.catalogue import look_up_error
+from cursus.catalogue.findings import FormatError
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Transaction

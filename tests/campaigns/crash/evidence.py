@@ -19,9 +19,9 @@ from support.sources import ByteSourceBase
 
 from campaigns.crash.memory import ROOT, Leaf, Tree
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.evidence.fs.entry_findings import report_unreadable, report_unusual_entries
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.findings import Finding
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import (
     Entry,

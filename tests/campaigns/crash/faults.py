@@ -69,7 +69,7 @@ from campaigns.crash.recording import (
 )
 from campaigns.crash.world import Fact, RecoveredWorld, World, record_content
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.layout import INTERNAL_TOPIC
 from cursus.storage.disk.durable import Operation as Effect
 from cursus.storage.errors import StoreError

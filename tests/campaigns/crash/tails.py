@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from campaigns.crash.memory import Leaf, Tree
 from cursus.broker.startup_report import find_losses
-from cursus.findings import Finding, FormatError
+from cursus.catalogue.findings import Finding, FormatError
 from cursus.formats.record import decode
 from cursus.layout import INTERNAL_TOPIC, JOURNAL
 from cursus.replay.plan import Plan

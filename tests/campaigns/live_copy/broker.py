@@ -12,7 +12,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
 from cursus.broker.upkeep import Upkeep
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.server.backup_endpoint import BackupEndpoint
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.durable import Durable

@@ -23,7 +23,7 @@ from campaigns.simulation.ledger import (
 )
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError, UnwritableError, WriteRefusedError
@@ -124,7 +124,7 @@ class Clients:
                 return
             try:
                 await act()
-            except (Refused, Unknown):
+            except Refused, Unknown:
                 self.counts["refused or failed"] += 1
             except StoreError as error:
                 check_invariant("answer", error.code == "storage_closed", f"{error.code}: {error}")

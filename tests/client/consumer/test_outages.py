@@ -4,6 +4,7 @@ import asyncio
 import socket
 
 import pytest
+from cursus.consumer import Consumer as OfficialConsumer
 from server.running import RunningBroker, free_port, wait_for
 
 from client.help import run
@@ -13,7 +14,6 @@ from cursus.client.consumer import read_errors
 from cursus.client.network.address import dial
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.config import ConsumerConfig
-from cursus.consumer import Consumer as OfficialConsumer
 from cursus.errors import ConnectionError as OfficialConnectionError
 
 

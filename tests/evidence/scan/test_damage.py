@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cursus import layout
+from cursus.catalogue.findings import Finding
 from cursus.evidence.directory import LogDirectory
-from cursus.findings import Finding
 from cursus.formats import crlf
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame

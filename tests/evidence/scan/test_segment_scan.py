@@ -17,10 +17,10 @@ from support.plan_help import scanned_log
 from support.sources import ByteSourceBase
 
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding, Lost
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.scan import resync
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.findings import Finding, Lost
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode, encode_frame
 from cursus.formats.segment import compaction_marker, offset_index
 from cursus.formats.segment.versions import crc32c

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from support.consumer_vectors import decode_unversioned
 
 from cursus.catalogue import look_up_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as consumer_records

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.replay.rows import snapshot_runs

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from support.journal_vectors import GOLDEN
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import journal
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition, encode
 
 

@@ -9,7 +9,7 @@ import pytest
 from support.manifest_vectors import GOLDEN, VECTORS, definition_json, definition_of, policy_of
 
 from cursus.catalogue import look_up_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import manifest
 

@@ -7,7 +7,7 @@ import pytest
 from support import later_storage as later
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import record
 from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.metadata import checkpoints, later_manifest, later_snapshots

@@ -23,8 +23,8 @@ from support.fixture_cases import as_ordinary_user, open_directory
 from support.warm_commands import warm_commands
 
 from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import STEP_NAMES
 from cursus.console.terminal import display_width, shorten_to_width, wrap_line
-from cursus.findings import STEP_NAMES
 from inspect_db import fixtures
 from inspect_db.cli import program as cli
 from inspect_db.incident.verdict import EXIT_CODES

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from cursus import layout
-from cursus.findings import finding
+from cursus.catalogue.findings import finding
 from inspect_db.check import classification
 from inspect_db.incident import causes
 

@@ -11,7 +11,7 @@ import pytest
 from support import database_help as help_
 from support.consumer_vectors import VECTORS, replay
 
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from inspect_db import load
 from inspect_db.db.database import open_database
 from inspect_db.load.tables.logs import LogOffsets

@@ -20,7 +20,7 @@ from support.browse_help import site
 from support.reference_parser import Directory
 
 from cursus import layout
-from cursus.findings import Finding
+from cursus.catalogue.findings import Finding
 from inspect_db.datasette.urls import encode
 from inspect_db.incident.verdict import finding_json
 

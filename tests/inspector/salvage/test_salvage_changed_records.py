@@ -15,7 +15,7 @@ from support.rides import bill, copy, zero
 from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record, decode
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report

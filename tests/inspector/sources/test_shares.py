@@ -14,10 +14,10 @@ import pytest
 from support import database_help as help_
 from support.sent_evidence import run_inspector
 
-from cursus import user_files
 from cursus.cli import storage
 from cursus.cli.files import read_file
 from cursus.formats.recovery import expectations
+from cursus.host import user_files
 from cursus.storage.disk.durable import Durable
 
 

@@ -24,7 +24,7 @@ from support.compactable_logs import (
 from support.storage_help import apply_startup_repairs, check_partition_log, tree
 
 from cursus import layout
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import MAX_RECORD_BYTES, Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import Durable, Operation

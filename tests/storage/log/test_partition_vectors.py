@@ -14,7 +14,7 @@ from support.storage_help import apply_startup_repairs, check_partition_log, tre
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import real_file_system

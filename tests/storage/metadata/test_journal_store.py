@@ -21,7 +21,7 @@ from support.store_help import (
 
 from cursus import layout
 from cursus.catalogue import look_up_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Transaction

@@ -15,7 +15,7 @@ from support.store_help import OperationRecorder, Topics, files, plan_of, refusa
 
 from cursus import layout
 from cursus.catalogue import look_up_error
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata import manifest as tm
 from cursus.storage.errors import StoreError

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import MAX_TEXT, Record, decode, encode_frame
 from cursus.formats.segment.frames import find_complete_frames
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch

@@ -9,7 +9,7 @@ from campaigns.incidents.bank.application import TOPICS
 from campaigns.incidents.bank.damage import TOPIC_WEIGHTS, Damage, copy_directory
 from campaigns.incidents.bank.frames import IntactFrames, find_absent_frames, read_logs
 from campaigns.incidents.days import JOURNAL
-from cursus.findings import FormatError
+from cursus.catalogue.findings import FormatError
 from cursus.formats.record import decode
 
 #: The topics that transactions write to.

@@ -1,6 +1,6 @@
 """Counters and latencies with the API of the official client (``cursus-client``).
 
-:mod:`cursus.producer` and :mod:`cursus.consumer` update them, and the application reads them.
+:mod:`cursus.official.producer` and :mod:`cursus.official.consumer` update them, and the application reads them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import cast
 
-from cursus.errors import BrokerError, ConnectionError, ProtocolError
+from cursus.official.errors import BrokerError, ConnectionError, ProtocolError
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """Open connections and convert errors for the classes that imitate the official client.
 
 The official client is the ``cursus-client`` package of upstream Cursus. The modules directly below
-``cursus``, such as ``cursus.producer``, offer its API on top of :mod:`cursus.client`.
+``cursus``, such as ``cursus.official.producer``, offer its API on top of :mod:`cursus.client`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from cursus.arguments import argument_error, read_number, to_number
 from cursus.client import (
     AuthenticationFailed,
     Client,
@@ -23,8 +22,9 @@ from cursus.client import (
     sync,
 )
 from cursus.client.sync import ClientOptions
-from cursus.config import LOCAL, ConsumerConfig, ProducerConfig, connection_options
-from cursus.errors import add_official_class, to_official_error
+from cursus.formats.arguments import argument_error, read_number, to_number
+from cursus.official.config import LOCAL, ConsumerConfig, ProducerConfig, connection_options
+from cursus.official.errors import add_official_class, to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
@@ -101,8 +101,8 @@ class _Candidates:
 async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds: float) -> Client:
     """Connect to the first broker in the list that responds.
 
-    Raises :class:`cursus.errors.ConnectionError` if no broker responds, and
-    :class:`cursus.errors.ProtocolError` if the login fails.
+    Raises :class:`cursus.official.errors.ConnectionError` if no broker responds, and
+    :class:`cursus.official.errors.ProtocolError` if the login fails.
     """
     candidates = _Candidates(brokers, options, seconds)
     while True:
@@ -154,7 +154,7 @@ def may_close(component: Client | Producer) -> bool:
 
 @contextmanager
 def official_errors(*, refusal_is_connection_error: bool = False) -> Iterator[None]:
-    """Convert the errors of the block with :func:`cursus.errors.to_official_error`."""
+    """Convert the errors of the block with :func:`cursus.official.errors.to_official_error`."""
     try:
         yield
     except CursusError as error:
@@ -189,7 +189,7 @@ class Connection:
         return self._locks_by_pid.setdefault(os.getpid(), threading.RLock())
 
     def ensure_connected(self) -> sync.Client:
-        """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
+        """Return the connected client. Raises :class:`cursus.official.errors.ConnectionError`."""
         with self.lock:
             # A client works in a background thread, its ``portal``, which a fork does not copy.
             if self._client is None or self._client.portal.inherited:

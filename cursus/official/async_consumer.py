@@ -1,7 +1,7 @@
 """An asyncio consumer with the API of the official client (``cursus-client``).
 
 It wraps :class:`cursus.client.Consumer` and decodes records as text. The blocking
-:mod:`cursus.consumer` also uses the conversion functions in this module.
+:mod:`cursus.official.consumer` also uses the conversion functions in this module.
 
 The wrapped consumer commits only processed records, and a record counts as processed when the
 application asks for the next one. So a close must decide about the last record:
@@ -24,17 +24,17 @@ from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.arguments import Seconds
 from cursus.client.sync import ConsumerOptions
-from cursus.config import ConsumerConfig
-from cursus.connecting import (
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.enum_names import enum_text
+from cursus.official.config import ConsumerConfig
+from cursus.official.connecting import (
     connect,
     connect_arguments,
     require_config,
     require_same_loop,
 )
-from cursus.errors import ConnectionError, ProtocolError, to_official_error
-from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
-from cursus.formats.enum_names import enum_text
-from cursus.types import Message, TransactionalOffsetMetadata, message_of, text_of
+from cursus.official.errors import ConnectionError, ProtocolError, to_official_error
+from cursus.official.types import Message, TransactionalOffsetMetadata, message_of, text_of
 
 
 def consumer_options(config: ConsumerConfig) -> ConsumerOptions:

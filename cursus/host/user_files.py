@@ -11,7 +11,7 @@ import os
 from typing import Final
 
 from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_user_text, detect_encoding
-from cursus.system import sync_to_disk
+from cursus.host.system import sync_to_disk
 
 #: Limits for :func:`read_limited`. Our tools write documents that grow with a log directory, such
 #: as ``salvage.json``. Settings and tokens do not grow.

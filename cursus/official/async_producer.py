@@ -22,17 +22,17 @@ from typing import Self
 
 from cursus import client
 from cursus.client import CursusError
-from cursus.config import ProducerConfig
-from cursus.connecting import (
+from cursus.official.config import ProducerConfig
+from cursus.official.connecting import (
     connect,
     connect_arguments,
     may_close,
     require_config,
     require_same_loop,
 )
-from cursus.errors import ProducerClosedError, add_official_class, to_official_error
-from cursus.producer import Bookkeeping, producer_options, start_error
-from cursus.types import Key, text_of
+from cursus.official.errors import ProducerClosedError, add_official_class, to_official_error
+from cursus.official.producer import Bookkeeping, producer_options, start_error
+from cursus.official.types import Key, text_of
 
 
 class AsyncProducer:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cursus.arguments import to_number
-from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import call_seconds, connect_sync, official_errors
-from cursus.types import PartitionOffsetRange
+from cursus.formats.arguments import to_number
+from cursus.official.config import ConnectionConfig, connection_options
+from cursus.official.connecting import call_seconds, connect_sync, official_errors
+from cursus.official.types import PartitionOffsetRange
 
 __all__ = ["OffsetClient", "PartitionOffsetRange"]
 

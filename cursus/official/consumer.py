@@ -14,13 +14,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Self
 
-from cursus.async_consumer import consumer_options, message, offset_metadata
 from cursus.client import Assignment, CursusError, sync
-from cursus.config import ConsumerConfig
-from cursus.connecting import connect_arguments, connect_sync, require_config
-from cursus.errors import to_official_error
-from cursus.metrics import ClientMetrics
-from cursus.types import Message, TransactionalOffsetMetadata
+from cursus.official.async_consumer import consumer_options, message, offset_metadata
+from cursus.official.config import ConsumerConfig
+from cursus.official.connecting import connect_arguments, connect_sync, require_config
+from cursus.official.errors import to_official_error
+from cursus.official.metrics import ClientMetrics
+from cursus.official.types import Message, TransactionalOffsetMetadata
 
 
 class Consumer:

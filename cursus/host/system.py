@@ -75,7 +75,7 @@ def raise_descriptor_limit(wanted: int) -> int:
     while soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             wanted = max(wanted // 2, soft)
         else:
             break

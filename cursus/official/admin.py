@@ -11,9 +11,9 @@ from typing import TypeVar
 
 from cursus.client import sync
 from cursus.client.network import responses
-from cursus.config import ConnectionConfig, connection_options, default_brokers
-from cursus.connecting import call_seconds, connect_sync, official_errors
-from cursus.types import TopicCleanupPolicy
+from cursus.official.config import ConnectionConfig, connection_options, default_brokers
+from cursus.official.connecting import call_seconds, connect_sync, official_errors
+from cursus.official.types import TopicCleanupPolicy
 
 _Result = TypeVar("_Result")
 

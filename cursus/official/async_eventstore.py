@@ -1,7 +1,7 @@
 """An asyncio event store with the API of the official client (``cursus-client``).
 
 It wraps :class:`cursus.client.EventStore`, and converts between text and bytes. The blocking
-:mod:`cursus.eventstore` also uses the conversion functions in this module.
+:mod:`cursus.official.eventstore` also uses the conversion functions in this module.
 
 An *aggregate* is the sequence of events with one key.
 """
@@ -12,10 +12,18 @@ import asyncio
 from typing import Self
 
 from cursus.client import AggregateSnapshot, Client, EventStore, History
-from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import CALL_SECONDS, connect, may_close, official_errors
-from cursus.errors import ProtocolError
-from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
+from cursus.official.config import ConnectionConfig, connection_options
+from cursus.official.connecting import CALL_SECONDS, connect, may_close, official_errors
+from cursus.official.errors import ProtocolError
+from cursus.official.types import (
+    AppendResult,
+    Event,
+    Key,
+    Snapshot,
+    StreamData,
+    StreamEvent,
+    text_of,
+)
 
 
 def snapshot_of(found: AggregateSnapshot | None) -> Snapshot | None:
@@ -106,7 +114,7 @@ class AsyncEventStore:
     async def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
-        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
+        If this is not the next version, raises :class:`cursus.official.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
         with official_errors(refusal_is_connection_error=True):

@@ -7,11 +7,19 @@ from __future__ import annotations
 
 from typing import Self
 
-from cursus.async_eventstore import snapshot_of, stream_data
 from cursus.client import sync
-from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import CALL_SECONDS, Connection, official_errors
-from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
+from cursus.official.async_eventstore import snapshot_of, stream_data
+from cursus.official.config import ConnectionConfig, connection_options
+from cursus.official.connecting import CALL_SECONDS, Connection, official_errors
+from cursus.official.types import (
+    AppendResult,
+    Event,
+    Key,
+    Snapshot,
+    StreamData,
+    StreamEvent,
+    text_of,
+)
 
 __all__ = ["AppendResult", "Event", "EventStore", "Snapshot", "StreamData", "StreamEvent"]
 
@@ -53,7 +61,7 @@ class EventStore:
     def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
-        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
+        If this is not the next version, raises :class:`cursus.official.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
         with official_errors(refusal_is_connection_error=True):

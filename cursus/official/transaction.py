@@ -10,10 +10,15 @@ from contextlib import contextmanager
 from typing import Any, NoReturn, Self
 
 from cursus.client import Fenced, TransactionAborted, sync
-from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import Connection, call_seconds, official_errors
-from cursus.errors import BrokerError, ProducerFencedError, ValidationError, to_broker_error
-from cursus.types import Key, ProducerSession, TransactionStatus, text_of
+from cursus.official.config import ConnectionConfig, connection_options
+from cursus.official.connecting import Connection, call_seconds, official_errors
+from cursus.official.errors import (
+    BrokerError,
+    ProducerFencedError,
+    ValidationError,
+    to_broker_error,
+)
+from cursus.official.types import Key, ProducerSession, TransactionStatus, text_of
 
 __all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
 
@@ -149,7 +154,7 @@ class TransactionalProducer:
     def commit_transaction(self) -> None:
         """Commit the transaction, which makes its records visible.
 
-        After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
+        After a :class:`cursus.official.errors.ConnectionError`, call this method again to get the result.
         """
         with self._convert_errors_and_track_epoch(), _abort_as_broker_error():
             self._require_transaction().commit()

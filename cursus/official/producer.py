@@ -1,7 +1,7 @@
 """A blocking producer with the API of the official client (``cursus-client``).
 
 It wraps :class:`cursus.client.sync.Producer`. Like the official client, it chooses partitions
-itself and limits the number of queued records in each partition. :mod:`cursus.async_producer`
+itself and limits the number of queued records in each partition. :mod:`cursus.official.async_producer`
 shares that :class:`Bookkeeping`.
 """
 
@@ -17,12 +17,17 @@ from typing import Any, Final, Literal, Self
 from cursus.client import CursusError, sync
 from cursus.client.arguments import Seconds
 from cursus.client.sync import ProducerOptions
-from cursus.config import ProducerConfig
-from cursus.connecting import connect_arguments, connect_sync, require_config, total_backoff_seconds
-from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.formats.enum_names import enum_text
-from cursus.metrics import ClientMetrics
-from cursus.types import Key, text_of
+from cursus.official.config import ProducerConfig
+from cursus.official.connecting import (
+    connect_arguments,
+    connect_sync,
+    require_config,
+    total_backoff_seconds,
+)
+from cursus.official.errors import ProducerClosedError, add_official_class, to_official_error
+from cursus.official.metrics import ClientMetrics
+from cursus.official.types import Key, text_of
 
 _FNV_BASIS: Final = 0x811C9DC5
 _FNV_PRIME: Final = 0x01000193

@@ -9,8 +9,6 @@
 The exit code is 1 if a goal was missed, except with ``--quick``.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -7,8 +7,6 @@ The times are CPU times of all processes, and include the startup of Python. The
 of all processes together, or the resident peak of one process if that is higher.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

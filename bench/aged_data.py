@@ -6,8 +6,6 @@ A broker needs many minutes for 100,000 transactions, because each one waits for
 This module writes the same files directly.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -6,8 +6,6 @@ other, once beside a cut and once for the same time without one.
 ``night`` compares one run of a series with the three commands that make the same checks.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

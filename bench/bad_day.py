@@ -3,8 +3,6 @@
 Each broker is a real process on 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import statistics

@@ -6,8 +6,6 @@
 The times are CPU times of all processes, and include the startup of Python.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Simple clients that send prepared frames over plain sockets."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

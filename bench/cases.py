@@ -1,7 +1,5 @@
 """Reduce six kinds of damage in a directory that the engine wrote with default settings."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator

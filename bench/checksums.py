@@ -4,8 +4,6 @@ The baseline is this release with ``log_record_checksums`` off. To compare with 
 instead, set ``BASELINE_PYTHON`` to the interpreter of its environment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -5,8 +5,6 @@
 It prints the CPU seconds of each kind of work as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -8,8 +8,6 @@ of the same size.
 interpreter of its environment. Otherwise it compares this release with itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

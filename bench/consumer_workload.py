@@ -4,8 +4,6 @@
 The arguments are the broker's address, the topic and its number of records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

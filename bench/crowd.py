@@ -5,8 +5,6 @@ clients disconnect early. Another client requests ordinary pages, and the benchm
 response times of these pages. It also measures the memory of the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import statistics

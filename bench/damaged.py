@@ -8,8 +8,6 @@ missing segment from a copy is compared with the command on the intact directory
 that both read two directories. ``build`` takes no copy, and only lacks the segment.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from functools import partial

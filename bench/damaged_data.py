@@ -6,8 +6,6 @@
 The victim is the middle one of three segments, and has nearly all records of its partition.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -4,8 +4,6 @@ Both sync their log before a commit returns, as Cursus does. The benchmark calls
 which return stored events without decoding the payloads, as ``EventStore.read`` does.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

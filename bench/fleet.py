@@ -4,8 +4,6 @@ python -m bench fleet --runs 1              all three
 python -m bench "fleet verdict" --runs 3    two workers against one; needs two idle cores
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

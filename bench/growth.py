@@ -4,8 +4,6 @@
 times show that SQLite chooses the same plans for large ones.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from statistics import median
 

@@ -8,8 +8,6 @@ A group is a module of this package with a ``benchmarks()`` function, which retu
 :class:`Benchmark`. ``__main__`` lists the groups.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

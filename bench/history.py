@@ -5,8 +5,6 @@ clock, except for figures that begin with ``cpu``: these include all processes o
 change less when other programs share the machine. Memory is the peak of the largest process.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@ Each group commits every five seconds, and each commit moves one partition. The 
 formatted directly, which writes half a million commits in a few seconds.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import struct

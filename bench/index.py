@@ -9,8 +9,6 @@ insertion of the same rows, an update with a full build, and a build of 4 millio
 build of 400,000. The times are for whole commands and include the startup of Python.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ times, and the offsets, sequences and keys in each copy are overwritten. Writing
 takes a minute.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from pathlib import Path

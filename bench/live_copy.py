@@ -3,8 +3,6 @@
 This process is the copier, except while a client measures the time of its acknowledgements.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

@@ -7,8 +7,6 @@ The times are CPU times of all processes, and include the startup of Python. The
 are in one segment. Layouts A and B are in segments of 1 MiB, as their releases wrote them.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import struct

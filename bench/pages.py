@@ -8,8 +8,6 @@ time is measured until the last byte has arrived. The client and the server run 
 process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import statistics

@@ -6,8 +6,6 @@ or one stream. ``of_redis`` is our rate divided by the rate of Redis. The two ta
 that other load affects both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -6,8 +6,6 @@ It unpacks each record with ``struct``, and inserts one row for it. It checks no
 digest, and imports nothing of Cursus, so that no change to Cursus can move the baseline.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Plain writes and fsyncs, for comparison with the storage engine."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

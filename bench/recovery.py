@@ -11,8 +11,6 @@ The downtime is wall time. The other times are CPU times of all processes, and t
 receives the restore is counted apart. All include the startup of Python.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

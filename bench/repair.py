@@ -6,8 +6,6 @@
 If ``BASELINE_PYTHON`` is the interpreter of an earlier release, the verdict is compared with its.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

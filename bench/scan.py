@@ -1,7 +1,5 @@
 """Compare the speed of segment scans with the speed of simple decoding and of plain reading."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

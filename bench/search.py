@@ -4,8 +4,6 @@ The times are for whole commands. The payloads are JSON with escaped letters, wh
 case. One record in the last partition has the text, and the database has no payloads.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import statistics

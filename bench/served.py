@@ -1,7 +1,5 @@
 """A server that runs in a separate process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sized

@@ -6,8 +6,6 @@ writes and fsyncs ("raw"). All clients run in one thread of this process. Each c
 response before it sends the next request.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

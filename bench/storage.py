@@ -6,8 +6,6 @@ event loop, as in a broker. In some benchmarks, both the engine and the raw loop
 fsync, to simulate a slower disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -8,8 +8,6 @@ extra ``peers`` are installed, the same work runs on the ``eventsourcing`` libra
 compares the broker's CPU time for a load with that for a consumer that reads the same records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -3,8 +3,6 @@
 For ratios, set ``BASELINE_PYTHON`` to the interpreter of an earlier release's environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

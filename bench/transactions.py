@@ -5,8 +5,6 @@ compared with single publishes to the same broker. These clients use plain socke
 client library, because an application needs decoded events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import statistics

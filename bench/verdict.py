@@ -6,8 +6,6 @@
 The times include the startup of Python. Memory is the peak of all processes of a command.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -6,8 +6,6 @@ receiving a batch is expected to take 45 times as long, and sending a batch 60 t
 goals are upper limits.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Let a broker with default settings write a log directory, and zero one sector of it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -8,8 +8,6 @@ Like the plain scan of a segment, it reads 1 MiB at a time and collects batches 
 does not check anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -7,9 +7,7 @@ PYTEST_DONT_REWRITE keeps pytest from warning if this package was imported befor
 """
 
 from cursus.official import module_paths
-lazy import cursus.config as config  # noqa: F401
-lazy import cursus.errors as errors  # noqa: F401
-lazy import cursus.types as types  # noqa: F401
+lazy from cursus import config, errors, types  # noqa: F401
 lazy from cursus.official.admin import (
     AdminClient,
     AdminConfig,

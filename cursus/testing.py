@@ -3,8 +3,6 @@
 The pytest fixture ``cursus_broker`` is a :class:`Broker`. This module does not need pytest.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess
@@ -185,6 +183,6 @@ def _wait_until_ready(child: PrivateChild, request: bytes) -> str | None:
                 pass
         if child.ports is None and child.problem is None:
             return f"it {describe_exit(child.process.wait(_TIMEOUT_SECONDS))}"
-    except (TimeoutError, subprocess.TimeoutExpired):
+    except TimeoutError, subprocess.TimeoutExpired:
         return f"it is not ready after {_TIMEOUT_SECONDS:g} seconds"
     return child.problem

@@ -1,7 +1,5 @@
 """The entry point of ``inspect-db`` and ``python -m inspect_db``."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Tell a user how to install the optional extra that a command needs."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

@@ -1,7 +1,5 @@
 """The exception that users see as one line instead of a traceback."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:

@@ -22,8 +22,6 @@ time zone; SQLite's functions assume UTC without one.
 Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import warnings

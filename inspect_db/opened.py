@@ -1,7 +1,5 @@
 """Use a database from Python: ``import inspect_db``, then ``inspect_db.open(path)``."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack

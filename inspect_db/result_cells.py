@@ -1,7 +1,5 @@
 """Format a value of a query result for a table: in a terminal, a notebook or the browser."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Options shared by all tests."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import gc

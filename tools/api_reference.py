@@ -4,8 +4,6 @@ Signatures and the ``#:`` comments of fields come from the source, because they 
 import as they were written. The page is plain Markdown, so it also reads well in the repository.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -6,8 +6,6 @@ CASE is a folder of ``fixtures/``. The default is the log directory of a web sho
 killed. All files are in a temporary directory, which is removed when the server stops (Ctrl-C).
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import subprocess

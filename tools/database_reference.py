@@ -1,7 +1,5 @@
 """Generate the reference pages of the database from the schema and the queries."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import groupby
 from typing import Final

@@ -7,8 +7,6 @@ Findings come from the catalogue, commands from ``--help``, tables and columns f
 the schema, queries from their headers, and the Python API from its docstrings.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby

@@ -7,8 +7,6 @@ hundreds of lines, and with ``--quiet`` neither its progress nor the cause of a 
 output is reduced to the names of the packages, and is printed in full only after a failure.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

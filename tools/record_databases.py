@@ -7,8 +7,6 @@ the evidence, the databases and ``answers.json``. Only commands are used, so tha
 run this file.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -11,8 +11,6 @@ to ``tests/stored/VERSION``, and the larger databases of a new schema to
 Then replace the three DRAFT texts in ``case.json``.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import os

@@ -4,8 +4,6 @@ The pages in docs/ link to the README, the changelog and deploy/, which MkDocs w
 With the same layout, every link works unchanged, both in the site and as plain Markdown.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@ The script installs into a temporary environment and ignores constraints.txt. ``
 the direct dependencies. Run it with the oldest supported Python, for which they all have wheels.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

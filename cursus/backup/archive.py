@@ -20,8 +20,6 @@ the directory that is being archived, and a *role*: ``"copy"`` if all originals 
 the archive is complete, and otherwise ``"archive"``.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -7,8 +7,6 @@ sparse.
 The *log* of an offset index is the segment file to which it points.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

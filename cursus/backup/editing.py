@@ -3,8 +3,6 @@
 No file is changed in place: it may be read-only, and a copy may have a hard link to it.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A broker rejects writes when the free space falls below a minimum, its *reserve*
 to the same disk, ``staging`` checks the reserve before it copies, and before each write.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

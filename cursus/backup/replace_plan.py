@@ -13,8 +13,6 @@ a directory: topic definitions (``manifest.by_name``), partitions by (topic, num
 groups. ``old`` describes the log directory, and ``new`` the source.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Record in a log directory that ``cursus replace`` has installed it, and from which source."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 

@@ -4,8 +4,6 @@
 prediction assumes that no producer writes first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

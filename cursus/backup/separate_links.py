@@ -5,8 +5,6 @@ either still linked or separated, and the command can run again. No directory is
 a live copy recognises a log directory and its topics by the inodes of those.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

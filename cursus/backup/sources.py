@@ -12,8 +12,6 @@ The directory can itself be a backup, with a list of checksums. If no broker has
 of a new one, so that the damage remains detectable.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -23,7 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from threading import Lock
-from typing import Final, TypeVar
+from typing import Final
 
 from cursus import layout
 from cursus.backup import channel
@@ -38,8 +36,6 @@ from cursus.replay.startup import find_marked_tails
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
-
-T = TypeVar("T")
 
 _NO_CUT: Final = (
     "a process has locked {0} but does not accept backup requests, so a backup could be "
@@ -140,7 +136,7 @@ def _open_below(log_dir: str, path: str) -> OpenFile:
             raise
 
 
-def _examine(log_dir: str, find: Callable[[LogDirectory], T]) -> T:
+def _examine[T](log_dir: str, find: Callable[[LogDirectory], T]) -> T:
     """Call ``find`` with a directory on which no broker runs."""
     try:
         with LogDirectory.at(log_dir, holds_lock=True) as directory:
@@ -252,7 +248,7 @@ class RunningBrokerSource:
         response, _ = self._exchange(request)
         _require_type(response, CutIntact)
 
-    def _receive(self, kind: type[T]) -> T:
+    def _receive[T](self, kind: type[T]) -> T:
         message, _ = self._exchange(request=None)
         return _require_type(message, kind)
 
@@ -297,7 +293,7 @@ class RunningBrokerSource:
         return BackupError("the broker has stopped")
 
 
-def _require_type(message: object, kind: type[T]) -> T:
+def _require_type[T](message: object, kind: type[T]) -> T:
     if not isinstance(message, kind):
         raise BackupError("the broker has sent an unexpected response")
     return message

@@ -14,8 +14,6 @@ backup with the SHA-256 of each other file. The *reserve* is the free space that
 accept writes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil
@@ -27,7 +25,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse
-from typing import Final, TypeVar
+from typing import Final
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
@@ -50,8 +48,6 @@ from cursus.storage.disk.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.disk.locks import FileLock, StorageLockedError
 from cursus.storage.errors import reason
 from cursus.storage.metadata.orphan_archive import rename_exclusively
-
-T = TypeVar("T")
 
 _PREFIX: Final = ".cursus-backup-"
 #: A cut becomes invalid if the broker removes very many files at once, such as a large topic.
@@ -95,7 +91,7 @@ def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: 
         raise BackupError(describe_os_error(error, target)) from error
 
 
-def retry_lost_cuts(copy_cut: Callable[[], T]) -> T:
+def retry_lost_cuts[T](copy_cut: Callable[[], T]) -> T:
     """Call ``copy_cut`` until its cut stays valid. Raises :class:`BackupError` if none does."""
     for _ in range(_MAX_ATTEMPTS):
         try:

@@ -7,8 +7,6 @@ tests can simulate a crash between any two changes.
 ``attributes`` sets the mode, time and owner of a copy.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Apply the rule of :mod:`cursus.formats.arguments` to the engine's settings and offsets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import fields, replace

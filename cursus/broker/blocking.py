@@ -22,12 +22,10 @@ In an event-sourcing topic, an *aggregate* is the series of versioned events wit
 *snapshot* is its saved state at one version.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Coroutine, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from types import MappingProxyType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import PartitionAggregates
@@ -53,10 +51,8 @@ from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.retention import RetentionResult
 from cursus.storage.metadata.manifest_store import TopicChange
 
-T = TypeVar("T")
 
-
-class _View(Mapping[str, T]):
+class _View[T](Mapping[str, T]):
     """A live, read-only mapping that is safe while another thread changes the engine's table."""
 
     def __init__(self, engine_lock: EngineLock, table: Callable[[], Mapping[str, T]]) -> None:
@@ -252,7 +248,7 @@ class BlockingStorage:
         for key in self._logs.keys() & set(inner.topics.declared_keys()):
             self._logs[key].inner = inner._partition(*key).log
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop of this storage."""
         return self._loop.run(work)
 

@@ -5,8 +5,6 @@ Enum)`` into ``Kind.NAME``. So the engine converts each name to a ``str`` when i
 Earlier releases of the client stored data under ``Kind.NAME``, which is called the *old name* here.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

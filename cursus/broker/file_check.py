@@ -8,8 +8,6 @@ compaction can be half done.
 Source: docs/spec/broker.md, section 9.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

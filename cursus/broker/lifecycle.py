@@ -28,15 +28,13 @@ bring back an older state of the journal in which a transaction is still unfinis
 Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sections 7.1, 7.2 and 7.5.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cursus import layout
 from cursus.broker.arguments import read_topic_setting
@@ -53,8 +51,6 @@ from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
 
-T = TypeVar("T")
-
 
 class StepQueue:
     """The queue of steps.
@@ -69,7 +65,7 @@ class StepQueue:
         self._last_task: asyncio.Task[Any] | None = None
         self._closed = False
 
-    async def run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run ``work`` after all earlier steps, and return its result.
 
         Raises ``storage_closed`` after :meth:`end`.
@@ -81,7 +77,7 @@ class StepQueue:
         self._last_task = task
         return await await_shielded(task)
 
-    async def _run_after(
+    async def _run_after[T](
         self, previous: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, T]]
     ) -> T:
         if previous is not None and not previous.done():
@@ -137,7 +133,7 @@ class Lifecycle:
         self._journal = journal
         self._steps = StepQueue(loop, executor)
 
-    async def _run_file_job(self, job: Callable[[], T]) -> T:
+    async def _run_file_job[T](self, job: Callable[[], T]) -> T:
         """Run a function that works on files outside the event loop, and return its result."""
         result: T = await run_job(self._executor, self._loop, job)
         return result
@@ -150,7 +146,7 @@ class Lifecycle:
         """Accept no more steps, because another process owns the directory."""
         self._steps.abandon_without_writing()
 
-    async def between_steps(self, work: Callable[[], T]) -> T:
+    async def between_steps[T](self, work: Callable[[], T]) -> T:
         """Call ``work`` when no topic or group is half changed."""
 
         async def step() -> T:

@@ -6,8 +6,6 @@ it, the locks and the time. :func:`this_machine` returns the real machine. The c
 simulated machine with files in memory, and run the same startup code.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

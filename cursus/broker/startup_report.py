@@ -7,8 +7,6 @@ step is the same for every loss: stop the broker, and run ``inspect-db verdict``
 Source: docs/spec/broker.md, sections 5 and 10.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter

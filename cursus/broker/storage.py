@@ -16,14 +16,12 @@ Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4
 docs/spec/manifest.md, section 5.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from cursus import layout
 from cursus.broker.arguments import read_offsets
@@ -85,9 +83,6 @@ def _read_active_logs(
                 )
                 active_logs[key] = ActiveLog(log.topic, settings[log.topic], segment)
     return active_logs
-
-
-T = TypeVar("T")
 
 
 class Storage:
@@ -157,7 +152,7 @@ class Storage:
         """Raise ``storage_not_owned`` for a caller on another event loop or in a forked process."""
         require_engine_loop(self._loop, self._executor)
 
-    def _call_exclusively(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    def _call_exclusively[T](self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work`` on the event loop, or for one thread at a time while no loop runs."""
         if is_on_loop(self._loop, self._executor):
             return work(*arguments)

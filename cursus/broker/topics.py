@@ -12,8 +12,6 @@ event sourcing.
 Source: docs/spec/manifest.md, section 5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 

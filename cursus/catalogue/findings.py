@@ -10,11 +10,8 @@ severity, effect and step. Create findings with :func:`finding`, which refuses u
 Source: docs/spec/README.md, decisions 20 and 23.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Final
 
 from cursus.catalogue import FINDINGS
@@ -23,7 +20,7 @@ from cursus.catalogue import Severity as Severity
 from cursus.catalogue import Step as Step
 
 #: The five steps of startup, in order.
-STEP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
+STEP_NAMES: Final[Mapping[int, str]] = frozendict(
     {
         1: "topic_manifest",
         2: "topic_storage",

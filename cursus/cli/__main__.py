@@ -1,7 +1,5 @@
 """The entry point of ``cursus-storage`` and of ``python -m cursus.cli``."""
 
-from __future__ import annotations
-
 import os
 import sys
 

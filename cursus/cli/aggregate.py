@@ -1,7 +1,5 @@
 """``cursus aggregate``: append and read the events and snapshots of aggregates."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``cursus completion``: print a completion script, and find topic and group names for it."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """``cursus consume``: print the records of a topic."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

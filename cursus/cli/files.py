@@ -1,16 +1,11 @@
 """Read a file that the user passes in an option."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 
-_Value = TypeVar("_Value")
 
-
-def read_file(name: str, decode: Callable[[bytes], _Value], advice: str = "") -> _Value:
+def read_file[Value](name: str, decode: Callable[[bytes], Value], advice: str = "") -> Value:
     """Decode the file, or end the command with the name of the file and the cause."""
     from cursus.console.display import safe_text
     from cursus.host.user_files import read_limited

@@ -1,7 +1,5 @@
 """``cursus group``: list, describe and register consumer groups."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Look up consumer groups, and the topics that they read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ command. It also knows the habits that people bring from Kafka's tools. Keep tho
 with docs/coming-from-kafka.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

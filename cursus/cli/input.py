@@ -1,20 +1,18 @@
 """Read the input of ``cursus produce`` as it arrives, until it ends or the command is stopped."""
 
-from __future__ import annotations
-
 import io
 import os
 import select
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from cursus.client import Extras
 
 #: One record to send: value, key, topic, partition and optional fields. Only JSON lines have the
 #: last three. A plain tuple is used for speed.
-InputRecord: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
+type InputRecord = tuple[bytes, bytes, str | None, int | None, Extras | None]
 _CHUNK_BYTES: Final = 1 << 16
 
 

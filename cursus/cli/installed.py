@@ -8,8 +8,6 @@ other distribution.
 Source: docs/coming-from-cursus-client.md.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

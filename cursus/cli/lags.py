@@ -8,13 +8,11 @@ All committed offsets are read before the ends of the logs, so that no lag is ne
 committed offset is still beyond the end of its log, there is a warning, and the lag is ``None``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from cursus.cli.group_status import fetch_group, fetch_groups, select_topics
 from cursus.cli.output import confirm_on_terminal, print_message, print_result
@@ -27,14 +25,15 @@ from cursus.formats.topic_pattern import is_pattern
 if TYPE_CHECKING:
     from cursus.client import Client, GroupStatus
 
-_Row: TypeAlias = dict[str, Any]
+type _Row = dict[str, Any]
 #: The committed offsets of a group: for each topic, one offset for each partition.
-_Commits: TypeAlias = Mapping[str, Sequence[int]]
-_Result = TypeVar("_Result")
+type _Commits = Mapping[str, Sequence[int]]
 _TOPIC_GONE: Final = "the topic was deleted or truncated"
 
 
-def _share_results(call: Callable[..., Awaitable[_Result]]) -> Callable[..., Awaitable[_Result]]:
+def _share_results[Result](
+    call: Callable[..., Awaitable[Result]],
+) -> Callable[..., Awaitable[Result]]:
     """Let all calls with the same arguments share one request, even if they run concurrently."""
     return cache(lambda *arguments: asyncio.ensure_future(call(*arguments)))
 
@@ -153,9 +152,9 @@ class AllLags:
             ]
         self.rows.sort(key=lambda row: (_rank(row["group_lag"]), row["group"], _rank(row["lag"])))
 
-    async def _call_for_each(
-        self, statuses: Sequence[GroupStatus], call: Callable[[GroupStatus], Awaitable[_Result]]
-    ) -> dict[GroupStatus, _Result]:
+    async def _call_for_each[Result](
+        self, statuses: Sequence[GroupStatus], call: Callable[[GroupStatus], Awaitable[Result]]
+    ) -> dict[GroupStatus, Result]:
         """Return the result for each group, and omit the groups that are gone or forbidden."""
         from cursus.client import NotFound, PermissionDenied
         from cursus.client.network.requests import run_pipelined

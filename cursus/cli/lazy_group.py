@@ -4,8 +4,6 @@ It imports the module of a command only when that command runs. The top-level he
 need no such module, so they appear immediately.
 """
 
-from __future__ import annotations
-
 from collections import UserDict
 from collections.abc import Callable, Mapping
 from typing import Any

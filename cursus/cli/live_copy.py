@@ -3,8 +3,6 @@
 A failure is logged only once, so ``systemctl status`` and the nightly run also show it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

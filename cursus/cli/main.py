@@ -5,8 +5,6 @@ Exit codes: 0 done, 1 rejected or failed, 2 wrong usage, 3 outcome unknown or so
 imported when the command runs, so that help and completion are fast.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Any, Final

@@ -11,8 +11,6 @@ differs. If the recovery has committed offsets itself, their groups may already 
 have nothing left to move.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 A number without a unit has the unit of its option.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ it is one JSON value. A terminal gets data escaped and shortened, and a pipe get
 A command that changes something tells a terminal in a sentence what it did.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence

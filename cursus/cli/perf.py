@@ -1,7 +1,5 @@
 """``cursus perf``: measure how fast a broker accepts records, sends records and commits offsets."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

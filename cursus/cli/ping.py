@@ -1,7 +1,5 @@
 """``cursus ping``: check whether a broker responds, and if not, print the reason."""
 
-from __future__ import annotations
-
 import time
 
 import click

@@ -1,7 +1,5 @@
 """``cursus produce``: send lines, files or JSON lines to a topic."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import io
@@ -14,7 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import takewhile
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import click
 
@@ -40,8 +38,8 @@ if TYPE_CHECKING:
 
 
 #: Turns the input into records. ``None`` stands for an empty line that is not a record.
-InputParser: TypeAlias = "Callable[[Input], Iterable[InputRecord | None]]"
-_Files: TypeAlias = Sequence[io.BufferedIOBase]
+type InputParser = Callable[[Input], Iterable[InputRecord | None]]
+type _Files = Sequence[io.BufferedIOBase]
 #: JSON needs at most this many bytes for one byte of a record.
 _JSON_GROWTH: Final = 6
 #: Pairs of options in which the first overrides the second.

@@ -13,14 +13,12 @@ versions that it has seen remain valid, and an empty topic needs no reads at all
 grown by more, another writer may have won a race, so the chunk is compared again after it was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -51,7 +49,7 @@ _CANNOT_READ: Final = (PermissionDenied, InvalidRequest, BrokerFailed)
 #: The key and the version of an event.
 _Place = tuple[bytes, int]
 #: The records of a chunk, by line number.
-_Lines: TypeAlias = "dict[int, InputRecord | None]"
+type _Lines = dict[int, InputRecord | None]
 
 
 class _Event(NamedTuple):

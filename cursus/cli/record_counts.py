@@ -4,8 +4,6 @@ The marker that ends a transaction takes an offset, and compaction leaves offset
 So the difference between two offsets is not a number of records.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

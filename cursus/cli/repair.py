@@ -1,7 +1,5 @@
 """``cursus repair``: put the original records of damaged logs back from copies."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Warn of a repeated option of ``cursus`` or ``inspect-db``, of which click keeps only the last."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from copy import copy
 

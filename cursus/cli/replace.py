@@ -1,7 +1,5 @@
 """``cursus replace``: archive a log directory, and install a recovered directory or a backup."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -12,8 +12,6 @@ positions. The command commits none of them. It writes up to three files for the
     unproven-positions.json   commits that may predate a truncation, and so may skip records
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """``cursus serve``: run the broker."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

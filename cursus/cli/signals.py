@@ -1,7 +1,5 @@
 """Handle Ctrl-C, SIGTERM and SIGHUP while a command runs its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -15,15 +15,13 @@ is not a flag.
 Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from cursus import __version__
 from cursus.catalogue.findings import FormatError
@@ -62,7 +60,6 @@ usage:
   cursus-storage orphan inspect --log-dir DIR
   cursus-storage orphan archive --log-dir DIR --archive-dir DIR --topic NAME [--dry-run]
 """
-T = TypeVar("T")
 DONE, FAILED, WRONG_USAGE, INTERRUPTED = 0, 1, 2, 130
 
 #: The help text of each flag, by name.
@@ -169,7 +166,7 @@ def _inspect(
     return DONE
 
 
-def _create_report(
+def _create_report[T](
     log_dir: str,
     make_report: Callable[[LogDirectory], T],
     list_concerns: Callable[[T], list[Concern]],

@@ -11,8 +11,6 @@ A profile is a section of ``~/.config/cursus/profiles.yaml``, with ``broker``, `
 ``token_file``, ``tls`` and ``ca``.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Awaitable, Callable, Mapping

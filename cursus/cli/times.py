@@ -1,7 +1,5 @@
 """Times as positions in a topic, for ``consume --from`` and ``offset reset --to``."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """``cursus topic``: create, alter, delete, truncate, list and describe topics."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

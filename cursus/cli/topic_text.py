@@ -1,7 +1,5 @@
 """The sentences in which ``cursus topic`` tells a person what it has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

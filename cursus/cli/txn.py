@@ -1,7 +1,5 @@
 """``cursus txn``: show and abort transactions."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -4,8 +4,6 @@ Suggestions come only from the lists that the broker gives this client, so they 
 name. If a list is not available, the message has no suggestion.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Final

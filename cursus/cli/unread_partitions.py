@@ -6,8 +6,6 @@ added to its topic later.
 Source: docs/groups-and-offsets.md, "Add partitions to a topic".
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from cursus.cli.group_status import fetch_groups

@@ -1,7 +1,5 @@
 """Apply the rule of :mod:`cursus.formats.arguments` to the arguments that only the client has."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Mapping

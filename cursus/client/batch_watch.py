@@ -11,8 +11,6 @@ The consumer therefore tells its :class:`BatchWatch` whether the program has rec
 Source: docs/client-reference.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -17,8 +17,6 @@ fetch must begin after them, but the application never receives them.
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import repeat, zip_longest

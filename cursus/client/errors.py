@@ -21,11 +21,9 @@ as ``host``. Errors can be pickled.
 Source: docs/spec/wire-v2.md, section 10. :mod:`cursus.wire.error_codes` lists the codes.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from cursus.client.refusal_text import describe_refusal
 from cursus.wire.error_codes import ErrorClass
@@ -238,7 +236,6 @@ class ClientClosed(CursusError):
     """The client, producer or consumer is closed."""
 
 
-_Error = TypeVar("_Error", bound=CursusError)
 _BY_CLASS: Final[Mapping[ErrorClass, type[NotAccepted]]] = {
     ErrorClass.VALIDATION: InvalidRequest,
     ErrorClass.AUTHORIZATION: PermissionDenied,
@@ -272,7 +269,9 @@ def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
     return kind(text, code=reply.code, fields=fields, host=host)
 
 
-def convert_error(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
+def convert_error[Error: CursusError](
+    error: CursusError, kind: type[Error], message: str = ""
+) -> Error:
     """Return an exception of another class, with ``error`` as its cause."""
     text = f"{message}: {error.message}" if message else error.message
     converted = kind(text, code=error.code, fields=error.fields, host=error.host)

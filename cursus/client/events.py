@@ -14,8 +14,6 @@ once, and only one of two competing writers succeeds.
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ whichever greenlet it interrupts.
 gevent is not a dependency. These functions use it only if the program has patched its threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from importlib import import_module

@@ -14,8 +14,6 @@ A program can also fork inside a coroutine to become a daemon: the parent exits,
 running the same loop. Such a child may go on using all objects, including the pinned ones.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os
@@ -31,7 +29,7 @@ from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_EXIT_SECONDS: Final = 0.5
-_NO_LOOP: Final = object()
+_NO_LOOP = sentinel("_NO_LOOP")
 
 
 class ThreadMarker(Protocol):

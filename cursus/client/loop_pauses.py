@@ -5,8 +5,6 @@ program that awaits only these would stop its loop for minutes: no heartbeat or 
 and no signal handled. So these calls look at a clock, and pause if the loop has not run lately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

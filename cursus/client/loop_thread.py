@@ -7,8 +7,6 @@ A signal handler may interrupt the main thread anywhere, and then wait for this 
 never waits for a lock that an application thread can hold.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import logging
@@ -18,7 +16,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from cursus.client import gevent_support
@@ -27,22 +25,21 @@ from cursus.client.loop_affinity import forked_error
 from cursus.host.system import UNIX, call_after_fork, detect_fork
 
 log = logging.getLogger("cursus.client")
-_Result = TypeVar("_Result")
 _THREAD_NAME: Final = "cursus-client"
 _LOG_WAIT_SECONDS: Final = 0.5
 #: On Windows, Ctrl-C does not wake a thread that waits for a lock, so that thread wakes by itself.
 _SIGNAL_CHECK_SECONDS: Final = 0.2
 
 
-class _Call(Generic[_Result]):
+class _Call[Result]:
     """A coroutine for which a thread waits.
 
     Unlike a ``concurrent.futures.Future``, it has no lock that both sides acquire.
     """
 
-    def __init__(self, work: Coroutine[Any, Any, _Result]) -> None:
+    def __init__(self, work: Coroutine[Any, Any, Result]) -> None:
         self._work = work
-        self._task: asyncio.Task[_Result] | None = None
+        self._task: asyncio.Task[Result] | None = None
         #: Held until the coroutine has ended.
         self.ended = threading.Lock()
         self.ended.acquire()
@@ -55,7 +52,7 @@ class _Call(Generic[_Result]):
         self._task = asyncio.create_task(self._work)
         self._task.add_done_callback(self._on_done)
 
-    def _on_done(self, task: asyncio.Task[_Result]) -> None:
+    def _on_done(self, task: asyncio.Task[Result]) -> None:
         if not task.cancelled():
             task.exception()  # an interrupted caller does not ask for it
         self.ended.release()
@@ -66,7 +63,7 @@ class _Call(Generic[_Result]):
         else:
             self._task.cancel()
 
-    def result(self) -> _Result:
+    def result(self) -> Result:
         assert self._task is not None
         if self._task.cancelled():
             raise ClientClosed("the client was closed", code="client_closed")
@@ -146,11 +143,13 @@ class Portal:
             )
             raise InvalidRequest(text, code="called_in_callback")
 
-    def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
+    def begin[Result](self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
         return self._submit(work, lambda: asyncio.run_coroutine_threadsafe(work, self.loop))
 
-    def _submit(self, work: Coroutine[Any, Any, Any], start: Callable[[], _Result]) -> _Result:
+    def _submit[Result](
+        self, work: Coroutine[Any, Any, Any], start: Callable[[], Result]
+    ) -> Result:
         """Call ``start`` to schedule ``work``. If the loop is closed, discard it and raise."""
         try:
             self.require_running()  # a forked process may have inherited a held lock
@@ -164,7 +163,7 @@ class Portal:
             work.close()
             raise ClientClosed("the client is closed", code="client_closed") from error
 
-    def call(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+    def call[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine in the loop and return its result. Ctrl-C cancels the coroutine.
 
         Raises :class:`ClientClosed` if another thread closes the client.
@@ -193,7 +192,7 @@ class Portal:
             raise
         return call.result()
 
-    def end(self, work: Coroutine[Any, Any, _Result]) -> _Result | None:
+    def end[Result](self, work: Coroutine[Any, Any, Result]) -> Result | None:
         """Run a coroutine that closes something, unless the client has closed everything.
 
         A forked process leaves this to its parent.

@@ -5,8 +5,6 @@ callers too. Each error is an :class:`InvalidRequest`. It also has the class tha
 raised for that field, so that their handlers still catch it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from operator import index
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Turn the error code and the fields of a broker's refusal into the message of an exception."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 Source: docs/spec/README.md, decision 108.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -18,8 +18,6 @@ producer has used the ID in between, and relies on the old transaction being abo
 Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque

@@ -8,8 +8,6 @@ this function once before it is printed to a terminal, a CSV file or a log.
 Source: design, "Any bytes give a value or a finding"; docs/spec/runbook.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final
@@ -58,7 +56,7 @@ def is_visible_json(payload: str) -> bool:
     try:
         # JSON allows the escape of a lone surrogate, but msgspec does not.
         msgspec.json.decode(re.sub(r"\\u[dD]", r"\\u0", payload), type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return True
 

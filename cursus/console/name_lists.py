@@ -1,10 +1,7 @@
 """Format a list of names, such as topics or groups, for a message. Long lists are shortened."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
-from types import MappingProxyType
 from typing import Final
 
 from cursus.console.display import shorten
@@ -13,7 +10,7 @@ from cursus.console.display import shorten
 MAX_NAMES: Final = 5
 
 
-def format_names(names: Collection[str], notes: Mapping[str, str] = MappingProxyType({})) -> str:
+def format_names(names: Collection[str], notes: Mapping[str, str] = frozendict()) -> str:
     """Format names for a message, for example ``"a", "b" and 3 more``.
 
     ``notes`` contains text to add after some names.

@@ -7,8 +7,6 @@ no files must call :func:`tick`. Nothing is counted or shown unless the program 
 :func:`watch`.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading

@@ -5,8 +5,6 @@ progress: a drawing thread would make it unsafe to fork, and a timer signal woul
 calls on a FUSE mount. The line is erased when the last stage ends, before any output or pager.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 The last one wins, because scripts rely on that to override their own defaults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -9,8 +9,6 @@ that::
     "$(printf 'a\\302\\240b')"   ``safe_text`` leaves this form alone
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

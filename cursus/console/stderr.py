@@ -1,7 +1,5 @@
 """Let a program finish its work, with its own exit code, if nobody can read its messages."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

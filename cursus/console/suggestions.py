@@ -1,7 +1,5 @@
 """Suggest the name that a user probably meant, for a message about an unknown name."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from difflib import get_close_matches
 from typing import Final

@@ -1,7 +1,5 @@
 """Lay out a table for people. The callers have already escaped its cells."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Format text for a terminal: measure, wrap and shorten it, and combine numbers with nouns."""
 
-from __future__ import annotations
-
 import math
 import unicodedata
 from collections.abc import Iterable, Iterator

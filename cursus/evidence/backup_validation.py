@@ -14,8 +14,6 @@ problems), its verdict, and the repairs that a broker would make.
 Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

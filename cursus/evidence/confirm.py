@@ -25,13 +25,11 @@ attempt.
 Source: docs/spec/README.md, decision 38.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.catalogue.findings import Finding, finding
@@ -57,8 +55,6 @@ RETRY_SECONDS: Final = 1.0
 #: The code that takes the place of a finding which stays unconfirmed.
 UNCONFIRMED: Final = "file_changed_while_reading"
 _CHECKING: Final = "checking"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +126,7 @@ class CheckAttempts:
         return {it for it in unconfirmed if not (it.is_sign and it in self._always_seen)}
 
 
-def retry_until_confirmed(check: Callable[[CheckAttempts], T]) -> T:
+def retry_until_confirmed[T](check: Callable[[CheckAttempts], T]) -> T:
     """Call ``check`` repeatedly until it no longer raises :class:`RetryCheck`."""
     attempts = CheckAttempts()
     with stage(_CHECKING):
@@ -234,7 +230,7 @@ def _collect_concerns(findings: Sequence[Finding]) -> dict[int, Concern]:
 # -- reports -------------------------------------------------------------------------
 
 
-def confirmed_report(
+def confirmed_report[T](
     log_dir: str,
     report: Callable[[LogDirectory], T],
     concerns: Callable[[T], Iterable[Concern]],

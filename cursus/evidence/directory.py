@@ -20,8 +20,6 @@ If a file cannot be read, or was replaced after the walk, the ``UnreadableError`
 Source: docs/spec/README.md, decisions 15, 24 and 38.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

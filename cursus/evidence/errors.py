@@ -1,7 +1,5 @@
 """The error for a log directory as a whole. Unlike ``directory``, this module needs no NumPy."""
 
-from __future__ import annotations
-
 
 class LogDirectoryError(Exception):
     """The log directory itself cannot be examined.

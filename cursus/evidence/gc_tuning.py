@@ -5,8 +5,6 @@ thresholds, the collector searches all of them repeatedly. For a directory with 
 these searches take a third of the total time.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 from contextlib import suppress

@@ -18,8 +18,6 @@ to 64 MiB long, instead of 16 MiB. For an unfinished record above 16 MiB, the me
 Source: docs/spec/manifest.md, sections 3.2 and 8.2 to 8.8.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ directory. An *orphan* is a topic directory that the manifest does not declare.
 Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

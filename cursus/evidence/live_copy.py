@@ -16,8 +16,6 @@ An update also locks the directory of the whole copy. A broker, or a command tha
 in place, takes that lock too (:func:`guard_change`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time
@@ -198,5 +196,5 @@ def read_update_time(copy: Path) -> float:
     """Return the Unix time at which the last finished update began, or 0. Raises ``OSError``."""
     try:
         return os.stat(copy / CURRENT / BACKUP / layout.CHECKSUM_LIST).st_mtime
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0

@@ -13,8 +13,6 @@ depends on ``X.log``::
     anything else       a spare copy
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

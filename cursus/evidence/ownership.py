@@ -16,8 +16,6 @@ Call :func:`classify_ownership` with ``evidence``, the read-only view of the dir
 result to :func:`list_reasons_not_to_empty`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -13,8 +13,6 @@ process with one thread, so all other processes scan alone. The broker does not 
 process, and the *owner* of a segment is the number of that process, with 0 for the parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final

@@ -3,8 +3,6 @@
 The startup check of such a view tells what a change would cure, before anybody makes it.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

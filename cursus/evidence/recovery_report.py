@@ -9,8 +9,6 @@ A *risk* names a topic whose recovered settings may permit more access than befo
 gives read-only access to the log directory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from contextlib import suppress

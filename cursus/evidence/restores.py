@@ -1,7 +1,5 @@
 """Read the list of restores of a directory, in order to carry it into another one."""
 
-from __future__ import annotations
-
 import os
 
 from cursus import layout

@@ -10,8 +10,6 @@ The ``to_`` functions only convert, and return other values as they are. The ``r
 also warn or raise.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -9,8 +9,6 @@ no other thread may change it during the call.
 Source: docs/spec/segments.md, section 20.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

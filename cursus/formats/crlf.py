@@ -5,8 +5,6 @@ are removed, the transfer in text mode caused the damage. The checks of a log di
 report :data:`CAUSE` and :data:`ADVICE`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 CAUSE: Final = "the file was copied in text mode, which put a CR before every LF byte"

@@ -42,8 +42,6 @@ topic, and ``aggregate_version`` is the number of an event in it.
 Source: docs/spec/segments.md, sections 1, 3 and 4.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from typing import Any, Final

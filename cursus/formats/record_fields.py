@@ -6,8 +6,6 @@ and the decoders of other record formats use the field tables of this module.
 Source: docs/spec/segments.md, sections 4 and 4.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -8,8 +8,6 @@ store nanoseconds.
 Source: docs/spec/consumer-metadata.md, section 2.2; docs/spec/journal.md, section 1.4.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
@@ -148,7 +146,7 @@ def _format_seconds(seconds: int) -> str:
     else:
         try:
             text = date.fromordinal(days + 1).isoformat()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise ValueError("year outside 0 to 9999") from None
     hour, rest = divmod(second_of_day, 3600)
     return f"{text}T{hour:02d}:{rest // 60:02d}:{rest % 60:02d}"

@@ -3,8 +3,6 @@
 Source: docs/spec/consumer-metadata.md, section 4.
 """
 
-from __future__ import annotations
-
 
 def is_pattern(text: str) -> bool:
     """Does ``text`` have a wildcard? The name of a topic never has one."""

@@ -5,8 +5,6 @@ without a guess. A code page such as Windows-1252 cannot: a wrong guess would si
 name or a token, so such a file is refused.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterator

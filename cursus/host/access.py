@@ -5,8 +5,6 @@ permissions. Nothing is written to find out. The owner of a file is only a hint:
 pod access to a volume through a group, and a network share can show one owner for everything.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -5,14 +5,12 @@ these changes, which must not make the copy fail. So each change is verified, an
 becomes a warning if it affects access or retention.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from cursus.host.access import Account, has_access_list
 
@@ -24,19 +22,18 @@ _UNSUPPORTED: Final = frozenset(
 _ROUNDING_NS: Final = 2_000_000_000
 
 #: A path, whose last part is not followed, or an open descriptor.
-File_contra = TypeVar("File_contra", bound=int | str, contravariant=True)
 
 
-class AttributeChanges(Protocol[File_contra]):
+class AttributeChanges[File: int | str](Protocol):
     """The system calls that change attributes. ``cursus.storage.disk.durable.Durable`` has them
     too.
     """
 
-    def change_owner(self, path: File_contra, user: int, group: int) -> None: ...
+    def change_owner(self, path: File, user: int, group: int) -> None: ...
 
-    def change_mode(self, path: File_contra, mode: int) -> None: ...
+    def change_mode(self, path: File, mode: int) -> None: ...
 
-    def set_modified(self, path: File_contra, mtime_ns: int) -> None: ...
+    def set_modified(self, path: File, mtime_ns: int) -> None: ...
 
 
 class DirectChanges:
@@ -55,16 +52,14 @@ class DirectChanges:
         os.utime(path, ns=(mtime_ns, mtime_ns), follow_symlinks=isinstance(path, int))
 
 
-class Attributes(Generic[File_contra]):
+class Attributes[File: int | str]:
     """Sets the attributes of the copies in one directory tree, which ``account`` is to own.
 
     If the file system rejects a change, the methods record that for :meth:`warnings`. They raise
     any other ``OSError``. Several threads may call them.
     """
 
-    def __init__(
-        self, changes: AttributeChanges[File_contra], account: Account | None = None
-    ) -> None:
+    def __init__(self, changes: AttributeChanges[File], account: Account | None = None) -> None:
         self._changes = changes
         #: The new owner. It is ``None`` unless this process is root, because only root can chown.
         self.owner = account if os.geteuid() == 0 else None
@@ -72,7 +67,7 @@ class Attributes(Generic[File_contra]):
         #: has a newer time than its original.
         self.inaccessible = self.too_permissive = self.time_not_kept = False
 
-    def set_owner(self, file: File_contra) -> None:
+    def set_owner(self, file: File) -> None:
         """Make the account the owner of a file or directory."""
         owner = self.owner
         before = _stat_file(file)
@@ -95,7 +90,7 @@ class Attributes(Generic[File_contra]):
             for path in (*(os.path.join(folder, name) for name in names), folder):
                 self.set_owner(path)
 
-    def set_mode(self, file: File_contra, mode: int) -> None:
+    def set_mode(self, file: File, mode: int) -> None:
         """Set the permission bits."""
         if stat.S_IMODE(_stat_file(file).st_mode) == mode:
             return
@@ -105,7 +100,7 @@ class Attributes(Generic[File_contra]):
         if _stat_file(file).st_mode & 0o066 & ~mode:
             self.too_permissive = True
 
-    def set_time(self, file: File_contra, mtime_ns: int) -> None:
+    def set_time(self, file: File, mtime_ns: int) -> None:
         """Set the time of the last change, from which retention computes the age of a segment."""
         with _ignore_unsupported():
             self._changes.set_modified(file, mtime_ns)

@@ -4,8 +4,6 @@ Unlike the modification time, no program can set or preserve it. So it shows whe
 or restored.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

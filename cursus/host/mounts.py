@@ -4,8 +4,6 @@ Commands use this to warn before they write a backup or an archive to memory or 
 layer. If the table cannot be read, as outside Linux, every path counts as persistent.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

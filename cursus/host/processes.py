@@ -9,8 +9,6 @@ A message is a length followed by a pickle. To keep the startup of commands fast
 some functions need are imported inside those functions.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import pickle
@@ -37,7 +35,7 @@ def count_cores() -> int:
     """Return the number of cores that this process may run on."""
     try:
         return len(os.sched_getaffinity(0))
-    except (AttributeError, OSError):  # only Linux can tell
+    except AttributeError, OSError:  # only Linux can tell
         return os.cpu_count() or 1
 
 

@@ -5,8 +5,6 @@ the functions raise ``OSError``. Under a quota on a directory, the kernel report
 size of the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -7,8 +7,6 @@ directory needs locks, directory descriptors and signals that Windows lacks, and
 This module also detects forks, for the engine and the clients: see :func:`detect_fork`.
 """
 
-from __future__ import annotations
-
 import _thread
 import atexit
 import errno

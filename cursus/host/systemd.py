@@ -1,7 +1,5 @@
 """Set the line ``Status:`` of ``systemctl status``, by the protocol of sd_notify(3)."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -4,19 +4,14 @@ If the account has reached its process limit, no thread starts, and the caller d
 The broker's threads are in ``cursus/storage/disk/executor.py``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import SimpleQueue
 from threading import Event, Thread
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-_Arguments = ParamSpec("_Arguments")
 _EXTRA_THREADS: Final = 3
 #: With fewer files and bytes than these, the caller does all the work itself, in order.
 MANY_FILES: Final = 256
@@ -46,17 +41,17 @@ class FileThreads(Executor):
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._cancelled = False
 
-    def submit(
+    def submit[Result, **Arguments](
         self,
-        work: Callable[_Arguments, _Result],
+        work: Callable[Arguments, Result],
         /,
-        *arguments: _Arguments.args,
-        **options: _Arguments.kwargs,
-    ) -> Future[_Result]:
+        *arguments: Arguments.args,
+        **options: Arguments.kwargs,
+    ) -> Future[Result]:
         """Begin to call ``work``."""
         if len(self._threads) < self._max_threads and (thread := start_thread(self._run_jobs)):
             self._threads.append(thread)
-        future: Future[_Result] = Future()
+        future: Future[Result] = Future()
         if self._threads:
             self._jobs.put((future, partial(work, *arguments, **options)))
         else:
@@ -83,7 +78,7 @@ class FileThreads(Executor):
         self._jobs.put(None)  # for the next thread
 
 
-async def call_in_thread(work: Callable[..., _Result], *arguments: object) -> _Result:
+async def call_in_thread[Result](work: Callable[..., Result], *arguments: object) -> Result:
     """Like ``asyncio.to_thread``, but the event loop waits for ``work`` if no thread can start."""
     import asyncio
 
@@ -94,9 +89,9 @@ async def call_in_thread(work: Callable[..., _Result], *arguments: object) -> _R
         threads.shutdown(wait=False)
 
 
-def for_each_file(
-    work: Callable[[_Item], object],
-    files: Collection[_Item],
+def for_each_file[Item](
+    work: Callable[[Item], object],
+    files: Collection[Item],
     size: int = 0,
     stop: Event | None = None,
 ) -> None:

@@ -4,8 +4,6 @@
 makes the output of a tool durable.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

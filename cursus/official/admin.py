@@ -3,19 +3,14 @@
 This is a thin wrapper around :class:`cursus.client.sync.Client`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
-from typing import TypeVar
 
 from cursus.client import sync
 from cursus.client.network import responses
 from cursus.official.config import ConnectionConfig, connection_options, default_brokers
 from cursus.official.connecting import call_seconds, connect_sync, official_errors
 from cursus.official.types import TopicCleanupPolicy
-
-_Result = TypeVar("_Result")
 
 
 @dataclass
@@ -118,7 +113,7 @@ class AdminClient:
     def __init__(self, config: AdminConfig | None = None) -> None:
         self._config = config or AdminConfig()
 
-    def _run_with_client(self, work: Callable[[sync.Client], _Result]) -> _Result:
+    def _run_with_client[Result](self, work: Callable[[sync.Client], Result]) -> Result:
         config = self._config
         connection_config = ConnectionConfig(
             config.compression_type,

@@ -15,8 +15,6 @@ The wrapped consumer makes that decision. This module only tells it which object
 has received, and whether the ``async with`` block has failed.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Literal, Self, cast
 

@@ -6,8 +6,6 @@ It wraps :class:`cursus.client.EventStore`, and converts between text and bytes.
 An *aggregate* is the sequence of events with one key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Self
 
@@ -114,7 +112,7 @@ class AsyncEventStore:
     async def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
-        If this is not the next version, raises :class:`cursus.official.errors.ConnectionError` with
+        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
         with official_errors(refusal_is_connection_error=True):

@@ -13,8 +13,6 @@ The wrapped producer belongs to one event loop at a time, which its ``_affinity`
 move to another loop, for example between two calls of ``asyncio.run()``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Configuration classes with the fields and defaults of the official client (``cursus-client``)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from typing import Any
 

@@ -4,8 +4,6 @@ The official client is the ``cursus-client`` package of upstream Cursus. The mod
 ``cursus``, such as ``cursus.official.producer``, offer its API on top of :mod:`cursus.client`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref
@@ -101,8 +99,8 @@ class _Candidates:
 async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds: float) -> Client:
     """Connect to the first broker in the list that responds.
 
-    Raises :class:`cursus.official.errors.ConnectionError` if no broker responds, and
-    :class:`cursus.official.errors.ProtocolError` if the login fails.
+    Raises :class:`cursus.errors.ConnectionError` if no broker responds, and
+    :class:`cursus.errors.ProtocolError` if the login fails.
     """
     candidates = _Candidates(brokers, options, seconds)
     while True:
@@ -189,7 +187,7 @@ class Connection:
         return self._locks_by_pid.setdefault(os.getpid(), threading.RLock())
 
     def ensure_connected(self) -> sync.Client:
-        """Return the connected client. Raises :class:`cursus.official.errors.ConnectionError`."""
+        """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
         with self.lock:
             # A client works in a background thread, its ``portal``, which a fork does not copy.
             if self._client is None or self._client.portal.inherited:

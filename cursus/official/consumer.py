@@ -9,8 +9,6 @@ for the next one. A signal handler can call ``close()`` while the loop body is s
 record. The client then stays open for that last commit, and the loop closes it when it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Self
 

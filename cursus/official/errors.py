@@ -12,8 +12,6 @@ expects ``ConnectionError`` and another ``BrokerError``. :func:`merge_errors` th
 that inherits from both, so that both ``except`` clauses match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 It wraps :class:`cursus.client.sync.EventStore`, and converts between text and bytes.
 """
 
-from __future__ import annotations
-
 from typing import Self
 
 from cursus.client import sync
@@ -61,7 +59,7 @@ class EventStore:
     def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
-        If this is not the next version, raises :class:`cursus.official.errors.ConnectionError` with
+        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
         with official_errors(refusal_is_connection_error=True):

@@ -1,9 +1,7 @@
 """Counters and latencies with the API of the official client (``cursus-client``).
 
-:mod:`cursus.official.producer` and :mod:`cursus.official.consumer` update them, and the application reads them.
+The producers and consumers of this package update them, and the application reads them.
 """
-
-from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """List the offsets of a topic, with the API of the official client (``cursus-client``)."""
 
-from __future__ import annotations
-
 from cursus.formats.arguments import to_number
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import call_seconds, connect_sync, official_errors

@@ -1,11 +1,9 @@
 """A blocking producer with the API of the official client (``cursus-client``).
 
 It wraps :class:`cursus.client.sync.Producer`. Like the official client, it chooses partitions
-itself and limits the number of queued records in each partition. :mod:`cursus.official.async_producer`
+itself and limits the number of queued records in each partition. ``async_producer``
 shares that :class:`Bookkeeping`.
 """
-
-from __future__ import annotations
 
 import itertools
 from collections import defaultdict

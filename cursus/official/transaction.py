@@ -3,8 +3,6 @@
 This module wraps :class:`cursus.client.sync.Transaction`, with a new one for each transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn, Self
@@ -154,7 +152,7 @@ class TransactionalProducer:
     def commit_transaction(self) -> None:
         """Commit the transaction, which makes its records visible.
 
-        After a :class:`cursus.official.errors.ConnectionError`, call this method again to get the result.
+        After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
         """
         with self._convert_errors_and_track_epoch(), _abort_as_broker_error():
             self._require_transaction().commit()

@@ -1,16 +1,14 @@
 """The data types of the official client (``cursus-client``), with the same names and fields."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from uuid import UUID
 
 from cursus.client.batches import Record
 
 #: A key is stored as its text.
-Key: TypeAlias = str | int | float | UUID
+type Key = str | int | float | UUID
 
 
 def text_of(value: object) -> str:

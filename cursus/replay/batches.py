@@ -16,8 +16,6 @@ Deleted segments and unreachable records change no state. Their summary has only
 shows: the records of ``__consumer_offsets``, and counts of records and transaction markers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

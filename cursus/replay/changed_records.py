@@ -6,8 +6,6 @@ The result is kept apart from ``SegmentScan.findings``, because the inspections 
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial

@@ -5,8 +5,6 @@ Only then do the checkpoints and the checksums show where a log that has lost it
 Source: docs/spec/README.md, decision 98.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus import layout

@@ -9,8 +9,6 @@ record names, as ``found_topic`` and ``found_partition``. A summary finding has 
 ``repeated`` or ``records``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast

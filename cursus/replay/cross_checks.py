@@ -18,8 +18,6 @@ Each problem becomes a ``Finding``. Its ``effect`` decides the verdict on the di
 Source: docs/spec/README.md, decisions 41, 61 and 65.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

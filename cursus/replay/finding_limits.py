@@ -4,8 +4,6 @@ A damaged file can have a problem in each of millions of records, so the checks 
 with a :class:`FindingLimit`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

@@ -14,8 +14,6 @@ the log directory.
 Source: docs/spec/segments.md, sections 5, 11 and 18; docs/spec/README.md, decision 28.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace

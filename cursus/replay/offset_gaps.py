@@ -7,8 +7,6 @@ count as explained, and compares the gaps themselves with those that the operato
 Source: docs/spec/README.md, decisions 22 and 98.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

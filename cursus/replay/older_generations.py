@@ -16,8 +16,6 @@ No file names its generation, so :func:`detect_generations` collects clues. They
 Source: docs/spec/older-generations.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

@@ -10,8 +10,6 @@ to detect that the file has changed since.
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decisions 23 and 63.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ A transaction first stores (*stages*) its records in the transaction journal. It
 *decided* once the journal says ``committing``, even if the records are not in the log yet.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -14,8 +14,6 @@ soon after it starts. :func:`describe_overdue` tells the operator which topics a
 Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 95.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The broker passes them to the startup check, and the inspector reads them from `
 both reach the same verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

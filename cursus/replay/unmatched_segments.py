@@ -8,8 +8,6 @@ or the operator can tell which side is wrong.
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

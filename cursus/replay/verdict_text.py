@@ -13,8 +13,6 @@ the advice for the operator. ``result.actions`` are different: they are the chan
 would make at startup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 

@@ -7,8 +7,6 @@ finding says what a broker does about it. The *verdict* is the overall result, s
 Source: docs/spec/README.md, decision 23.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal

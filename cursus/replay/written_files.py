@@ -7,8 +7,6 @@ The broker then writes into a backup, or into the files of another partition.
 ``evidence`` reads the log directory, and ``plan`` is the result of the startup check on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

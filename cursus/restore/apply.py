@@ -11,8 +11,6 @@ The access policy of a topic may exclude this client. ``temporary_access`` creat
 topic so that it admits the client, and sets the intended policy at the end of its block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Final

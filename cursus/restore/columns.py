@@ -9,8 +9,6 @@ from one fetch response. A number field becomes an array, and a text field a ``T
     b"ab", b"", b"c"   ->   data b"abc", starts [0, 2, 2], lengths [2, 0, 1]
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The protocol accepts a commit only from a member of the group, so these functions join it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -19,8 +19,6 @@ In an event-sourcing topic, the events with one key form an *aggregate*, and hav
 versions. The events after a lost version are *held back*, which means that they are not sent.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

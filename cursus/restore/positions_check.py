@@ -8,8 +8,6 @@ far can never go back. The file has a digest of the last record of each partitio
 in the restored logs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

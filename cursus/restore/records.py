@@ -16,8 +16,6 @@ batch, as one array for each field.
 Source: docs/spec/wire-v2.md, section 8.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -209,7 +207,7 @@ async def matches_digests(
                 Command.CONSUME, request | {"offset": next_offset}, shared=connection
             )
             head, count, position = decode_head(data)
-        except (CursusError, WireError):
+        except CursusError, WireError:
             return False
         if (decoded := read_records(data, position, count, head)) is None:
             return False

@@ -19,8 +19,6 @@ versions. If version 3 is lost, the versions from 4 on are *held back* and not s
 in blocks, so memory grows only with the number of aggregates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

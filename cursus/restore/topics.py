@@ -4,8 +4,6 @@ The saved policy of a topic may exclude this client, which must write the record
 back.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace

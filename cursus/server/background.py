@@ -1,7 +1,5 @@
 """Start threads that can block for ever, and that the broker therefore never waits for."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

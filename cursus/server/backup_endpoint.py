@@ -18,8 +18,6 @@ The updates of a live copy have a socket of their own. They come every minute, s
 logged, and they give way to backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -30,7 +28,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial
 from threading import Thread
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 import msgspec
 
@@ -64,7 +62,6 @@ _CUT_SECONDS: Final = 60.0
 _NO_BACKUPS: Final = "`cursus backup` will work only after this broker stops: %s"
 _NO_UPDATES: Final = "`cursus backup --update` will not work with this broker: %s"
 
-T = TypeVar("T")
 Listing = Mapping[str, FileStatus]
 
 
@@ -185,7 +182,7 @@ class BackupEndpoint:
             self._connections.pop(connection, None)
             connection.close()
 
-    def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run_on_loop[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(_CUT_SECONDS)
 
 

@@ -8,8 +8,6 @@ them. An extended attribute of the lock file keeps them. So no backup has them, 
 sees them, and a broker never needs them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

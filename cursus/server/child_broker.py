@@ -16,8 +16,6 @@ ends at once when the socket closes, so it does not outlive a parent that was ki
 ``child_launcher`` is the parent's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

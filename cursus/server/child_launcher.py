@@ -6,8 +6,6 @@ that socket, with or without an event loop, and passes the bytes to :meth:`Priva
 module does not import the broker.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ The broker starts its event loop with :func:`run`, and calls :func:`freeze_start
 storage is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

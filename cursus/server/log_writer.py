@@ -6,8 +6,6 @@ line in their place gives their number. ``O_NONBLOCK`` would need no thread, but
 to every other program that shares the pipe or the terminal.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

@@ -6,8 +6,6 @@ Control characters in text from the network or from files are escaped.
 Source: docs/spec/broker.md, section 10.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -20,8 +20,6 @@ The *startup check* reads the whole log directory. Its result is the *plan*, whi
 Source: docs/spec/broker.md, sections 2.1, 2.4 and 3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """SIGHUP: read the configuration again, and apply what can change in a running broker."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Source: docs/spec/broker.md, section 6.4.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ keeps its text, and the setting decides what the text means. These files contain
 syntax error gives a line and a column, and never quotes the file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

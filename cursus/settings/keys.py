@@ -6,8 +6,6 @@ Only the letters and digits of a key count, together with those of the sections 
 Source: docs/spec/broker.md, section 6.2; docs/spec/README.md, decision 88.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches

@@ -8,15 +8,12 @@ security (``SAFETY_SETTINGS``), which are errors. Finally, related settings are 
 Source: docs/spec/broker.md, sections 6.1 to 6.6; docs/spec/README.md, decision 88.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from types import MappingProxyType
 from typing import Any, Final
 
 from cursus.settings import document, keys, lookalikes
@@ -57,8 +54,8 @@ class LoadedConfig:
 
 
 def load(
-    options: Mapping[str, str] = MappingProxyType({}),
-    environment: Mapping[str, str] = MappingProxyType({}),
+    options: Mapping[str, str] = frozendict(),
+    environment: Mapping[str, str] = frozendict(),
     file: str | None = None,
     *,
     needs_users: bool = True,
@@ -87,7 +84,7 @@ def load(
     _validate(config, needs_users=needs_users)
     warnings += _warn_of_ineffective_settings(config, sources, environment)
     overridden = tuple(_warn_of_overridden_options(typed, overriding, config))
-    return LoadedConfig(config, MappingProxyType(sources), tuple(warnings), overridden)
+    return LoadedConfig(config, frozendict(sources), tuple(warnings), overridden)
 
 
 def _warn_of_overridden_options(
@@ -182,7 +179,7 @@ def load_to_predict(file: str, *, strict: bool = False) -> LoadedConfig:
         raise ConfigError(refusal)
     try:
         valid_settings = read_valid_settings(file)
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         raise ConfigError(refusal) from None
     warning = f"{refusal}; only its valid settings are used"
     return LoadedConfig(

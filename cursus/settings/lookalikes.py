@@ -8,8 +8,6 @@ sets ``LOG_RETENTION_PORT`` for a service named ``log-retention``.
 Source: docs/spec/README.md, decision 88.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -10,14 +10,11 @@ invalid value.
 Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from decimal import Decimal
-from types import MappingProxyType
 from typing import Any, Final
 
 from cursus.formats.arguments import to_flag
@@ -225,5 +222,5 @@ def _parse_static_group(node: Node) -> StaticGroup:
     return StaticGroup(
         group if group.strip() else DEFAULT_GROUP,
         topics or ("default-topic",),
-        MappingProxyType(counts),
+        frozendict(counts),
     )

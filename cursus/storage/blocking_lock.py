@@ -31,14 +31,12 @@ fork from C code does not notify Python, so both sides need another way to notic
   whether the parent has written since the fork, and sets a flag that ends the parent's solo mode.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
 from threading import Lock, RLock
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
@@ -46,8 +44,6 @@ from cursus.storage.disk.locks import LastWriter, LastWriterFile
 from cursus.storage.disk.loop_affinity import forked_error
 from cursus.storage.errors import StoreError
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 #: A write count that never matches the one in the file.
 _ALWAYS_OUTDATED: Final = -1
 _OPEN_LOCKS: Final[WeakValueDictionary[int, EngineLock]] = WeakValueDictionary()
@@ -91,7 +87,7 @@ class EngineLock:
         #: Does the calling thread hold the lock?
         self.is_held_by_caller: Callable[[], bool] = self._lock._is_owned  # type: ignore[attr-defined]
 
-    def write(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    def write[T](self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Take the lock, and call ``work``, which may write. Raises ``storage_not_owned``."""
         if not SAME_PROCESS:
             detect_fork()
@@ -114,7 +110,7 @@ class EngineLock:
         finally:
             lock.release()
 
-    def read(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    def read[T](self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work``, which writes nothing, between the calls of other threads.
 
         If another process has written and has since ended, the call is handled as a write, which
@@ -207,7 +203,7 @@ class EngineLock:
         is_outdated = last_writer.write_count != self._seen_writes
         return is_outdated and not self._writer_file.is_other_alive(last_writer)
 
-    def _call_with_file_lock(self, step: Callable[[LastWriterFile], T]) -> T:
+    def _call_with_file_lock[T](self, step: Callable[[LastWriterFile], T]) -> T:
         """Call ``step`` while this process holds the lock of the shared file."""
         writer_file = self._writer_file
         if writer_file is None:
@@ -223,7 +219,7 @@ class EngineLock:
             finally:
                 self._holds_file_lock = False
 
-    def _take_over_and_call(self, work: Callable[[], T], writer_file: LastWriterFile) -> T:
+    def _take_over_and_call[T](self, work: Callable[[], T], writer_file: LastWriterFile) -> T:
         """Become the last writer, reopen the engine if this copy is outdated, and call ``work``."""
         last_writer = writer_file.read()
         reopen = None
@@ -272,7 +268,7 @@ def _outdated_error(last_writer: LastWriter) -> StoreError:
     return forked_error(f"process {last_writer.pid} has written to this engine since the fork")
 
 
-def writing(method: F) -> F:
+def writing[F: Callable[..., Any]](method: F) -> F:
     """Decorate a method that may write. It runs under the ``_engine_lock`` of its object."""
 
     @wraps(method)
@@ -284,7 +280,7 @@ def writing(method: F) -> F:
     return cast(F, locked)
 
 
-def read_only(method: F) -> F:
+def read_only[F: Callable[..., Any]](method: F) -> F:
     """Decorate a method that only reads. It runs under the ``_engine_lock`` of its object."""
 
     @wraps(method)

@@ -9,8 +9,6 @@ the check of the log directory, and a *finding* is a problem that this check rep
 Source: see ``cursus.storage.log.partition_log``.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -16,8 +16,6 @@ and ``system`` for an ``OSError``.
 Source: docs/spec/segments.md, section 13.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -7,8 +7,6 @@ lines, responses and pages.
 Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 and 16.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Any, Final, cast
 

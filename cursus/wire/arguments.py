@@ -21,8 +21,6 @@ Whitespace characters are space, tab, line feed, vertical tab, form feed and car
 Source: docs/spec/wire-v2.md, sections 4.1 to 4.3; docs/spec/README.md, decisions 55, 73 and 81.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile

@@ -19,8 +19,6 @@ Every record repeats the topic and partition of the batch. In the response to a 
 Source: docs/spec/wire-v2.md, section 6.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

@@ -21,8 +21,6 @@ Only a ``PUBLISH`` request can contain a batch (:mod:`cursus.wire.batch`) instea
 Source: docs/spec/wire-v2.md, sections 4 and 4.1.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Mapping
@@ -156,7 +154,7 @@ def _decode_fields_fast(data: bytes, position: int, count: int) -> dict[str, str
             start = position + 4
             position = start + unpack_length(data, position)[0]
             fields[name] = data[start:position].decode()
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return None
     # A name that is not cached has become ``None``, and a repeated one lowers the count.
     is_valid = position == len(data) and len(fields) == count and None not in fields

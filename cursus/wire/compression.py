@@ -16,8 +16,6 @@ bytes cannot produce.
 Source: docs/spec/wire-v2.md, section 12; docs/spec/README.md, decisions 67 and 84.
 """
 
-from __future__ import annotations
-
 import zlib
 from enum import IntEnum
 from typing import Final

@@ -28,13 +28,11 @@ must be decompressed, the server makes this call in another thread. While
 Source: docs/spec/wire-v2.md, sections 1, 3, 7.1 and 9.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -134,13 +132,12 @@ class Ended(msgspec.Struct, frozen=True):
     """The peer has closed the connection, and all received frames were complete."""
 
 
-ServerEvent: TypeAlias = Negotiated | Announced | Request | Violation | Ended
+type ServerEvent = Negotiated | Announced | Request | Violation | Ended
 #: What a client's ``next_event()`` returns. It is public, for the annotations of other programs.
-ClientEvent: TypeAlias = Negotiated | Reply | Violation | Ended
-_Event = TypeVar("_Event")
+type ClientEvent = Negotiated | Reply | Violation | Ended
 
 
-class _Connection(ABC, Generic[_Event]):
+class _Connection[Event](ABC):
     """The code that the client side and the server side share.
 
     It handles violations and the end of the input.
@@ -154,7 +151,7 @@ class _Connection(ABC, Generic[_Event]):
         self.buffer_updated = self.receiver.buffer_updated
         self.receive_eof = self.receiver.receive_eof
 
-    def next_event(self) -> _Event | Violation | Ended | None:
+    def next_event(self) -> Event | Violation | Ended | None:
         """Return the next event.
 
         The result is ``None`` if more bytes are needed or if the connection has ended.
@@ -175,7 +172,7 @@ class _Connection(ABC, Generic[_Event]):
         return Ended()
 
     @abstractmethod
-    def _read_event(self) -> _Event | None:
+    def _read_event(self) -> Event | None:
         """Return the next event, or ``None`` if more bytes are needed."""
 
 

@@ -10,11 +10,8 @@ Source: docs/spec/wire-v2.md, sections 10.1 and 10.3; docs/spec/README.md, decis
 50, 57 and 108.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 
@@ -41,7 +38,7 @@ class ErrorClass(IntEnum):
         return _ADVICE[self]
 
 
-_ADVICE: Final[Mapping[ErrorClass, str]] = MappingProxyType(
+_ADVICE: Final[Mapping[ErrorClass, str]] = frozendict(
     {
         ErrorClass.VALIDATION: "Correct the request.",
         ErrorClass.AUTHORIZATION: "Log in, or ask for the permission.",
@@ -289,7 +286,7 @@ _INTERNAL: Final = {
 }
 
 #: All known codes. Codes are case-sensitive.
-ERROR_CODES: Final[Mapping[str, ErrorCode]] = MappingProxyType(
+ERROR_CODES: Final[Mapping[str, ErrorCode]] = frozendict(
     {
         code: ErrorCode(code, error_class, meaning)
         for error_class, meanings in (

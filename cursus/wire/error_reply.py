@@ -12,8 +12,6 @@
 Source: docs/spec/wire-v2.md, section 10; docs/spec/README.md, decisions 78 and 86.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import Final

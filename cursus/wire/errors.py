@@ -8,10 +8,7 @@ responds with an :class:`~cursus.wire.error_reply.ErrorReply`.
 Source: docs/spec/wire-v2.md, sections 2.1 and 3 to 6; docs/spec/README.md, decision 51.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final, Literal
 
 #: Values of the label ``reason`` of ``cursus_wire_protocol_failures_total``.
@@ -55,7 +52,7 @@ class WireError(ValueError):
         return _REASONS.get(self.code, "invalid_frame" if self.code in VIOLATIONS else "unknown")
 
 
-_REASONS: Final[Mapping[str, FailureReason]] = MappingProxyType(
+_REASONS: Final[Mapping[str, FailureReason]] = frozendict(
     {
         "frame_too_large": "frame_too_large",
         "checksum_mismatch": "checksum_mismatch",
@@ -68,7 +65,7 @@ _REASONS: Final[Mapping[str, FailureReason]] = MappingProxyType(
 )
 
 #: Every code of a :class:`WireError`, with its meaning.
-VIOLATIONS: Final[Mapping[str, str]] = MappingProxyType(
+VIOLATIONS: Final[Mapping[str, str]] = frozendict(
     {
         # Frames
         "frame_truncated_header": "The connection ended inside a frame header.",

@@ -22,11 +22,9 @@ frame, it closes the connection, because the start of the next frame is unknown.
 Source: docs/spec/wire-v2.md, section 2.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -59,9 +57,9 @@ assert _HEADER.size == _START_AND_REST.size == HEADER_BYTES
 
 #: The type of an encoded payload. It includes arrays, because the columnar codec for batches
 #: returns an array.
-Payload: TypeAlias = bytes | NDArray[np.uint8]
+type Payload = bytes | NDArray[np.uint8]
 #: The header and the payload of a frame to send.
-EncodedFrame: TypeAlias = tuple[bytes, bytes | memoryview]
+type EncodedFrame = tuple[bytes, bytes | memoryview]
 
 
 class Kind(IntEnum):

@@ -7,8 +7,6 @@ second buffer with the size of the payload is allocated after the header has bee
 transport writes directly to the second buffer, so large payloads are not copied.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -17,8 +17,6 @@ closes the connection without a response.
 Source: docs/spec/wire-v2.md, section 3.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Read the big-endian fields of a payload in order. The codecs of this package use it."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -7,8 +7,6 @@ for the same phrases, so they must never change.
 Source: docs/spec/README.md, decision 78.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -36,8 +36,6 @@ payload can have at most 65,535 bytes.
 Source: docs/spec/wire-v2.md, section 5; docs/spec/later-generations.md, section 7.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, Final

@@ -7,8 +7,6 @@ them. This module is several times as fast as the general codec
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -15,8 +15,6 @@ transport of asyncio (``ssl=``) does not offer what broker and client rely on:
 Source: docs/spec/wire-v2.md, section 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

@@ -3,8 +3,6 @@
 python docs/examples/unread.py DATABASE
 """
 
-from __future__ import annotations
-
 import sys
 
 from sqlalchemy import func, select

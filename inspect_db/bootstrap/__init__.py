@@ -13,8 +13,6 @@ again are the *expectations*, which the operator reviews as ``expected.json``.
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -6,8 +6,6 @@ numbering.
 A *salvage* saves the readable records of the old directory, from which the new one is built.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

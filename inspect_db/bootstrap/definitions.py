@@ -11,10 +11,7 @@ The last two can be wrong, so they add a *doubt*: a sentence that tells the oper
 to check. The groups come from the readable records of ``__consumer_offsets``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
-from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -62,7 +59,7 @@ def derive_expectations(
     doubts: list[str],
     *,
     with_groups: bool = True,
-    known_settings: Mapping[str, TopicDefinition] = MappingProxyType({}),
+    known_settings: Mapping[str, TopicDefinition] = frozendict(),
     groups_from_backups: Iterable[SavedGroup] = (),
 ) -> Expectations:
     """Return the topics and groups, and append to ``doubts`` what is uncertain.

@@ -7,8 +7,6 @@ A *clean bootstrap* empties a log directory and refills it through a new broker.
 the readable records first, and ``fill_from`` are the backups from which it takes lost ones.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ An *aggregate* is the stream of events of one key, whose versions count up from 
 index* is the file that lists each event by key hash and version.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@ The *verdict* says whether a broker would start. An *incident* is what happened 
 and the *impact* counts the affected records.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -11,8 +11,6 @@ moves or drops those that another finding explains. It links findings by their *
 of the storage (a topic, a partition, the manifest or the journal) that may be at fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -4,8 +4,6 @@ The startup check believes the journal, so it blames the logs and the groups for
 Each later step would then act on the commits and the consumer offsets of another history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final

@@ -11,8 +11,6 @@ The *verdict* says whether a broker would start, a *finding* is one observation 
 The database stores names and messages that are not UTF-8 as blobs, which ``from_name`` decodes.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -7,8 +7,6 @@ A *salvage* saves the readable records for a recovery. A difference is ``replace
 takes the backup's record instead of the directory's.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ JSON, databases and reports store only these rows. Every output shows a row as i
 release has stored it, and :func:`lay_out` only breaks it into lines.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Say which transactions are incomplete, in the same words for the verdict and both reports."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ and groups with ``expected.json``, commits an offset, and checks that the offset
 The checks are in :mod:`inspect_db.recovery.checks`.
 """
 
-from __future__ import annotations
-
 # Importing asyncio would delay the help, so only the functions that need it do it.
 import json
 from functools import partial

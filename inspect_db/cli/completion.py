@@ -1,7 +1,5 @@
 """``inspect-db completion``: the Tab key completes commands, options, queries and paths."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """``inspect-db diff``: compare two log directories, such as a live one and its backup."""
 
-from __future__ import annotations
-
 import click
 
 from cursus.console.progress import stage

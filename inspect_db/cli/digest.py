@@ -1,7 +1,5 @@
 """``inspect-db digest``: compare the content of databases."""
 
-from __future__ import annotations
-
 import click
 
 from cursus.console.progress import stage

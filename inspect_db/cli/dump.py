@@ -1,7 +1,5 @@
 """``inspect-db dump``: decode one file, record by record."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """``inspect-db export``: write the tables of a database as Parquet."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

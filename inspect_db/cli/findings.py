@@ -4,8 +4,6 @@ A finding is one observation of the startup check, such as a damaged record, wit
 position. Findings with the severity ``info`` are called notes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

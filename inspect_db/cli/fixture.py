@@ -4,8 +4,6 @@ A case is a directory with a copy of the files and a ``case.json``, which says w
 must report for them. :mod:`inspect_db.fixtures` does the work.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

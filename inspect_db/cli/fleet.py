@@ -4,8 +4,6 @@ Each source is one task, which runs in a local process or on a Dask cluster
 (:mod:`inspect_db.fleet`). This module starts the tasks, and prints one line for each result.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

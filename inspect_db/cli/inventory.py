@@ -1,7 +1,5 @@
 """``inspect-db inventory``: list the files of a log directory."""
 
-from __future__ import annotations
-
 import click
 
 from cursus.console.terminal import format_quantity

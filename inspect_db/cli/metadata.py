@@ -3,8 +3,6 @@
 Datasette needs them only if our plugin is not installed.
 """
 
-from __future__ import annotations
-
 import click
 
 from inspect_db.cli.options import PATH

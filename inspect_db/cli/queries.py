@@ -4,8 +4,6 @@ A named query is SQL that comes with the program (:mod:`inspect_db.sql.catalogue
 SQL prompt uses the same functions for ``.queries``.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """``inspect-db query``: run a named query or any SQL."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

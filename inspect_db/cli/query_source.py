@@ -4,8 +4,6 @@ The user can pass a database, or a log directory or archive. For the latter, a t
 built.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ If the user serves a log directory itself, its payloads are shown without ``--ev
 to direct requests from this machine.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@
 terminal prompt or from a pipe.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import unicodedata

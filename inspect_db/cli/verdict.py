@@ -4,8 +4,6 @@
 and chooses the exit code.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """``inspect-db watch``: keep a database up to date."""
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import UTC, datetime
@@ -70,5 +68,5 @@ def command(
     options = BuildOptions(as_of=0, records=records, config=config, force=force, history=history)
     try:
         watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         print_message(f"{os.path.basename(output)} stays as it is")

@@ -8,8 +8,6 @@ The *advice* of a finding says what to do about it. A *clean bootstrap* empties 
 and starts the broker again. The table ``way_out`` has the recovery steps.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.catalogue import FINDINGS

@@ -18,8 +18,6 @@ no transactions. So ``restrict`` replaces each table outside the database's ``co
 that fails with an explanation. The conversion drops these views, and restores them last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final

@@ -12,8 +12,6 @@ broker stops reading before them. ``_unread`` gets a row for each committed offs
 says whether it is in its log, below the start or beyond the end, or whether there is ``no_log``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

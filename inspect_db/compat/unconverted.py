@@ -4,8 +4,6 @@ Plain Datasette, for example, opens the file as it is on disk. Where a missing c
 the adapted query reads null in its place.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

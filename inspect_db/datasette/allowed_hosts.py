@@ -6,8 +6,6 @@ rebinding, a foreign web page can make a browser read our responses from 127.0.0
 list, and can send remote requests to a second application that shows no payloads.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Awaitable, Callable, Mapping

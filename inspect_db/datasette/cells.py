@@ -6,8 +6,6 @@ Links lead only to pages of the same database. The files of backups, which have 
 their records have no pages.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
@@ -111,7 +109,7 @@ def format_file_time(nanoseconds: int) -> str:
     """Format the time of a file in UTC, with the full precision of the file system."""
     try:
         whole = datetime.fromtimestamp(nanoseconds // 10**9, UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{nanoseconds:,} ns"
     return f"{whole:%Y-%m-%d %H:%M:%S}.{nanoseconds % 10**9:09d}Z"
 
@@ -144,7 +142,7 @@ class _Row:
     def __getitem__(self, column: str) -> Any:
         try:
             value = self._row[column]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
         return value.get("value") if isinstance(value, Mapping) else value
 

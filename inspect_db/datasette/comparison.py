@@ -5,8 +5,6 @@ names a path, and both databases have permissions. :func:`inspect_db.diff.compar
 connections. It can read every record, which may take longer than a request should wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

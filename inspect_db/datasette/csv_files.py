@@ -8,8 +8,6 @@ keys. So the cells are rewritten in the response, in which each message has whol
 The download of a table is also buffered, so that its headers can say whether it is complete.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ Clients can only read. The file is opened with ``mode=ro``, and an authorizer re
 except reading this file.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from functools import partial

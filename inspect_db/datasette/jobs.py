@@ -1,7 +1,5 @@
 """Run a function on a thread's connection within a time limit, and record what it reads."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat
@@ -24,7 +22,7 @@ def signature(path: str) -> Signature | None:
     """Values that identify the file at ``path``, or ``None`` if it is not a regular file."""
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if not stat.S_ISREG(status.st_mode):
         return None  # opening a pipe could block

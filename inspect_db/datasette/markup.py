@@ -3,8 +3,6 @@
 The content security policy forbids inline styles, so a bar is a small SVG.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from itertools import cycle

@@ -1,7 +1,5 @@
 """The parameters of each of our pages, and the notes on those that had no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

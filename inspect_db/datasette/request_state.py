@@ -4,8 +4,6 @@ Datasette passes only SQL to a database, so our middleware puts a :class:`Reques
 context variable.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The *evidence* is the log directory or archive from which the pages read payload
 optional dependency, so the functions import it only when they need it.
 """
 
-from __future__ import annotations
-
 import errno
 import importlib
 import importlib.util

@@ -3,8 +3,6 @@
 An ``AdaptedStatement`` is SQL that may have been rewritten to suit its parameters.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 from contextlib import closing

@@ -4,8 +4,6 @@ They reorder and hide columns, format descriptions, and fill the SQL editor.
 :mod:`inspect_db.datasette.hooks` passes them to the templates. JSON, CSV and SQL are not affected.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Mapping, Sequence

@@ -13,8 +13,6 @@ The *stored* form of a name (``SqlName``) is text, or bytes if it is not UTF-8 o
 ``to_sql_name`` converts to this form, and ``from_name`` back to text.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Datasette 0.65 calls plugins whenever it needs metadata or queries. Datasette 1.
 tables, which plugins fill at startup.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from inspect_db.datasette import databases, metadata, permissions

@@ -5,8 +5,6 @@ an earlier release may be all that is left of a log directory, so it is never ch
 through temporary views, or a temporary copy, with the current schema (:mod:`inspect_db.compat`).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator
@@ -57,7 +55,7 @@ def database_version(path: str) -> int | None:
     try:
         # The path may point to a broker's file, so do not change the access time of the file.
         head = read_head(path, 100)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if len(head) < 100 or head[:16] != _MAGIC:
         return None

@@ -21,8 +21,6 @@ If a check fails, :class:`ReadRefused` is raised.
 A *frame* is a record with its 4-byte length prefix.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

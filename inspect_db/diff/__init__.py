@@ -11,8 +11,6 @@ comparison with such a note is never reported as equal.
 docs/inspector-reference.md describes the rules for users.
 """
 
-from __future__ import annotations
-
 from inspect_db.diff import files, records, state
 from inspect_db.diff.result import SUBJECTS, Change, Comparison
 from inspect_db.diff.sides import Server, open_pair

@@ -5,8 +5,6 @@ bad restores put offsets in any order, and can repeat them. So each side is writ
 file in chunks, and both are read back one *window* (a range of offsets) at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

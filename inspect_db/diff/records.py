@@ -13,8 +13,6 @@ them, so every byte counts. Otherwise, the rows of both databases are compared. 
 the payloads that its database lacks, from the log directory that it was started with.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator

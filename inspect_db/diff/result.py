@@ -1,7 +1,5 @@
 """The result of ``inspect-db diff``, and its rendering as JSON and as text."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass

@@ -11,8 +11,6 @@ A side can be less than a whole log directory: one topic, or saved JSON output o
 lacks or cannot read is noted as "not compared", so that it does not look deleted.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

@@ -18,8 +18,6 @@ is unknown, as in release 0.1.0 after a loss. A record that does not match its c
 ``"changed": true``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

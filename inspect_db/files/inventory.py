@@ -7,8 +7,6 @@ directory itself, a database that was built from it, or saved JSON reports of ``
 inspect`` prints. A database stores that document, and the web interface serves it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final

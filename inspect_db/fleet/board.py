@@ -10,8 +10,6 @@ incomplete or old. A ``Judgement`` holds the verdict and the problems that were 
 ``first_cause`` is the first problem that leads to the verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final

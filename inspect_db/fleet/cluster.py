@@ -4,8 +4,6 @@ If a worker dies, the scheduler gives its tasks to another one. A task can be re
 second export of a broker replaces the first.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Generator, Sequence
@@ -24,9 +22,7 @@ CONNECT_SECONDS: Final = 10
 WITHOUT_WORKERS_SECONDS: Final = 60
 
 
-def run_on_cluster(
-    tasks: Sequence[Task], address: str, timeout: float
-) -> Generator[StatusLine, None, None]:
+def run_on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator[StatusLine]:
     """Run the tasks, and yield the status line of each when it is ready.
 
     Raises :class:`Failure` before the first line if the scheduler cannot be reached.

@@ -4,8 +4,6 @@ The types come from the schema and never from the rows, so the files of all brok
 They have DuckDB's names, because a query needs them too, and must not wait for pyarrow to load.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final, Literal
 

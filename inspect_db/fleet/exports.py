@@ -13,8 +13,6 @@ One rename cannot replace files in many directories. So an export is committed b
 the next export or query moves the rest.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

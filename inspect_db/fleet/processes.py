@@ -7,8 +7,6 @@ The parent needs no thread. On a cluster, each thread of a Dask worker calls
 :func:`examine_in_child`.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time
@@ -36,7 +34,7 @@ _idle_children: Final[list[Child]] = []
 
 def run_locally(
     tasks: Sequence[Task], jobs: int, timeout: float, warn: Callable[[str], None] = lambda _: None
-) -> Generator[StatusLine, None, None]:
+) -> Generator[StatusLine]:
     """Run the tasks, and yield each line when it is ready. ``timeout`` is in seconds per task.
 
     If the system starts fewer than ``jobs`` children, those do all the work. If it starts none,
@@ -68,7 +66,7 @@ def _distribute_tasks(
     jobs: int,
     timeout: float,
     on_start_failure: Callable[[Task, str], StatusLine],
-) -> Generator[StatusLine, None, None]:
+) -> Generator[StatusLine]:
     """Distribute the tasks over up to ``jobs`` children, and yield their lines.
 
     ``on_start_failure`` produces the line of a task for which no child can be started.

@@ -8,8 +8,6 @@ The table ``exports`` lists each exported table of each broker, with its number 
 ``lacks`` says what is missing from that table.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

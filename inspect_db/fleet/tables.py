@@ -10,8 +10,6 @@ from only a part of a log directory (its ``coverage`` says which part), or becau
 be read or decoded (a ``Gap``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
@@ -111,7 +109,7 @@ def has_rows(path: str) -> bool:
             return bool(pq.read_metadata(file).num_rows)
     except FileNotFoundError:
         return False
-    except (OSError, pa.ArrowException):
+    except OSError, pa.ArrowException:
         return True
 
 
@@ -149,7 +147,7 @@ def _convert_rows(
             type_ = schema.field(name).type
             try:
                 arrays[name] = _convert_column(values, type_)
-            except (pa.ArrowException, TypeError, OverflowError):
+            except pa.ArrowException, TypeError, OverflowError:
                 if type_ == pa.string():
                     arrays[name], arrays[name + RAW_SUFFIX] = _convert_names(values)
                 else:

@@ -7,8 +7,6 @@ with the offsets that it has read. A loss changes that state without any error.
 Each sentence has only a few names, and they are not escaped.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping

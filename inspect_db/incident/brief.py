@@ -7,8 +7,6 @@ to this incident, and ``text`` then lays it out. The recovery steps are always s
 Each rule leaves out whole rows, and says why the reader does not need them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ know which is right. So the contents decide. A log or journal only grows: a copy
 original replaces it, and all other copies leave the directory. ``assess`` calls this module first.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -9,8 +9,6 @@ An *orphan* is a topic directory that the manifest does not declare. Its records
 here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property

@@ -4,8 +4,6 @@ The broker has obeyed its settings, so this is no damage, and no recovery brings
 The optional step that saves them from a backup says who needs which of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -16,8 +16,6 @@ A group's offsets can come from three sources:
 No offset is exact if the directory mixes files from different times (``has_mixed_ages``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cached_property

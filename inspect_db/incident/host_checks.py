@@ -13,8 +13,6 @@ read-only copy is normal. For the same reason, they are never stored. The checks
 files in a directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

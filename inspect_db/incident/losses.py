@@ -13,8 +13,6 @@ filled from backups. It then counts three kinds of loss:
 The files often give only bounds, so each result is a :class:`Count`, a range of numbers.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from bisect import bisect_left, bisect_right

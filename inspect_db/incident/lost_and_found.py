@@ -5,8 +5,6 @@ That directory usually belongs to root and is outside the log directory, so it i
 The advice depends only on whether whole segments of an application's topic are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ If a backup shows that the checksums belong to other logs, a step discards them.
 way can cost every record of these segments, so no step has a command, and the operator chooses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

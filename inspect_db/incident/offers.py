@@ -19,8 +19,6 @@ Two offers need no backup: :func:`offer_to_close_gaps` and :func:`announce_doubt
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

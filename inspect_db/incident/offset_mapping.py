@@ -14,8 +14,6 @@ A group that had committed 5 continues at 2. :meth:`cursus.restore.source.SavedL
 same numbers in a written salvage.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -4,8 +4,6 @@ Only two candidates are tried: the working directory, and the parent of the log 
 mount could be somebody else's. If neither will do, :class:`NoOutputDirectory` says what is needed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

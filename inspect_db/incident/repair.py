@@ -4,8 +4,6 @@
 assesses the directory as it will be afterwards, and adds what these functions return.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence

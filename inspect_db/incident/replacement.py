@@ -13,8 +13,6 @@ The directory and each backup have an ``evidence``, which reads their files, and
 result of the broker's startup check on them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Final

@@ -9,8 +9,6 @@ Only the broker knows whether a deleted file belongs to the present life of its 
 save such a file, it leaves a *placeholder*, and the operator's copy goes only where there is one.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final

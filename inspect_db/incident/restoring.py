@@ -8,8 +8,6 @@ only a person can decide to discard what was written since a backup.
 imported late, because a broker's healthy directory does not need them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -175,7 +173,7 @@ def refuse_missing_directory(
                 f"directory, do not start the broker yet. {_MOUNT} Otherwise create it for the "
                 "broker's account, and run this command again, which then leads to a restore"
             ) from None
-    except (OSError, ValueError):  # a path can lead into an archive
+    except OSError, ValueError:  # a path can lead into an archive
         pass
 
 

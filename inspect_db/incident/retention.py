@@ -7,8 +7,6 @@ example on the creation time of a file, so they change no verdict and are never 
 ``None`` if a broker would refuse to start.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

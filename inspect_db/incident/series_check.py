@@ -4,8 +4,6 @@
 can come from the broker's variables without appearing in an argument or a file.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

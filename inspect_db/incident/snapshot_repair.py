@@ -5,8 +5,6 @@ Truncating a file at the damage is not enough. The lost part may have withdrawn 
 the file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@
 and installs it. Their numbers must agree, so a cutover gets notes instead of further steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final

@@ -8,8 +8,6 @@ A row's ``measure`` says what it counts, and its ``precision`` is ``exact``, ``a
 the reader is meant to copy into a shell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 

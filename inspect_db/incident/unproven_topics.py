@@ -4,8 +4,6 @@ A log that has lost every segment of its backup shares no record with it. Withou
 then shows whether the topic was deleted and created again, but its owner knows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 

@@ -43,8 +43,6 @@ step that restores the consumer offsets, and ``without`` says what happens if it
 The keys that end with ``with_offsets`` have what is printed: the same with ``--commit-offsets``.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence

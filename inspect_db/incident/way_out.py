@@ -8,8 +8,6 @@ step for ``cursus repair`` is in ``repair``.
 An *orphan* is a topic directory that the manifest does not declare.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -9,8 +9,6 @@ scans of an earlier build.
 Source: docs/design.md, principle 9; docs/spec/README.md, decision 17.
 """
 
-from __future__ import annotations
-
 from inspect_db.load.build import build
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress, RecordsMode
 from inspect_db.load.pipeline import create_schema

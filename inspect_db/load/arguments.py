@@ -1,7 +1,5 @@
 """Apply the rule of :mod:`cursus.formats.arguments` to the options of :func:`inspect_db.build`."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ database is not changed until the new file replaces it. If a build fails, it rem
 files. If it is killed, the next build removes them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
@@ -228,5 +226,5 @@ def _remove_abandoned(target: str) -> None:
             os.kill(int(match[2]), 0)
         except ProcessLookupError:
             _remove_unfinished(os.path.join(directory, match[1]))
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             continue

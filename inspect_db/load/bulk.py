@@ -7,8 +7,6 @@ The *stored form* of a name or a number is the value that SQLite holds for it. I
 bytes and unsigned 64-bit numbers.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache

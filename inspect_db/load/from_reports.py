@@ -11,8 +11,6 @@ Required columns that the reports do not include get placeholders here, which
 ``Writer`` replaces with the file's number.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The options and the result of a build."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field

@@ -22,8 +22,6 @@ written again (``OutdatedRows``).
 Source: docs/design.md, principle 9.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading
@@ -142,7 +140,7 @@ def copy_database(target: str, temp_path: str) -> Iterator[None]:
                 if not copied:
                     break
                 remaining -= copied
-        except (OSError, AttributeError):  # only Linux has ``copy_file_range``
+        except OSError, AttributeError:  # only Linux has ``copy_file_range``
             source.seek(0)
             copy.seek(0)
             copy.truncate()

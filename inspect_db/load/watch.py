@@ -8,8 +8,6 @@ The *verdict* says whether a broker would start, and a *finding* is one observat
 *stamp* is the file metadata that shows a change.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

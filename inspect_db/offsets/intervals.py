@@ -3,8 +3,6 @@
 :mod:`inspect_db.offsets.partition_offsets` uses them for sets of offsets.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ part of the file. So each transaction adds two runs, which is why runs are colum
 the records again.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

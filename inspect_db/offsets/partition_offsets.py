@@ -21,8 +21,6 @@ and ``layouts`` lists the record formats of older releases in a segment.
 Source: docs/spec/segments.md, sections 11 and 18.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -12,10 +12,8 @@ number beyond 64 signed bits is a text of ``DIGITS`` digits. The comments in ``s
 describe each column.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cursus import layout
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC
@@ -28,7 +26,6 @@ from inspect_db.values import DIGITS, from_name, from_number
 #: Each list on a page shows at most this number of items. The linked table shows all items.
 LIST_LIMIT: Final = 25
 JsonObject = dict[str, Any]
-_T = TypeVar("_T")
 
 
 def decode_stored(column: str, value: Any) -> Any:
@@ -80,7 +77,7 @@ def fetch_int(connection: SqlConnection, sql: str, values: Sequence[Any] = ()) -
     return int(connection.execute(sql, values).fetchone()[0])
 
 
-def read_if_available(read: Callable[[], _T]) -> _T | None:
+def read_if_available[T](read: Callable[[], T]) -> T | None:
     """Call ``read``. Return ``None`` if it queries data that the build could not load.
 
     That happens in a partial database, which was built from reports or from one topic directory.

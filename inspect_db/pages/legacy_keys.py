@@ -9,8 +9,6 @@ For example, the entry ``topic.parts`` below applies to the page ``topic``. For 
 the result, such as ``record_count``, becomes a key of the object.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -4,8 +4,6 @@ A page module declares the SQL of a list as a :class:`Listing`. The parameters o
 a :class:`ListOptions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

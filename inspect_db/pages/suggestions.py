@@ -1,7 +1,5 @@
 """Suggest similar names, for the error page that says that a group, topic or file is unknown."""
 
-from __future__ import annotations
-
 from difflib import SequenceMatcher
 from typing import Final
 

@@ -3,8 +3,6 @@
 The template ``database.html`` calls these functions with the tables that Datasette would list.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import cache

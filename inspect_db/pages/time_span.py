@@ -1,7 +1,5 @@
 """Read the parameters ``since`` and ``until``, for the timeline, charts and lists of records."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import datetime, timedelta

@@ -8,10 +8,8 @@ a partition: read-committed consumers cannot get past its first record.
 follows a damaged part of the journal, so that no broker reads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -120,7 +118,6 @@ class BlockedPartition(BlockingRecords):
     more_groups: bool = False
 
 
-_Blocking = TypeVar("_Blocking", bound=BlockingRecords)
 _LIST: Final = Listing(
     list_columns(LastState),
     _LAST_STATES,
@@ -178,9 +175,9 @@ def list_blocking(
     return {"blocking": to_json_rows(rows), "blocking_total": total}
 
 
-def _read_blocking(
-    connection: SqlConnection, row_type: type[_Blocking], where: str, values: Sequence[object]
-) -> tuple[list[_Blocking], int]:
+def _read_blocking[Blocking: BlockingRecords](
+    connection: SqlConnection, row_type: type[Blocking], where: str, values: Sequence[object]
+) -> tuple[list[Blocking], int]:
     """Return the first rows, and the number of all."""
     source = f"transaction_partitions where {_BLOCKS} and {where}"
     first = f"{source} order by topic, partition, first_offset limit {LIST_LIMIT}"

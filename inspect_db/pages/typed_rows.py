@@ -1,16 +1,12 @@
 """Read rows into structs, whose fields are both the selected columns and the keys of the JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, fetch_all
-
-_Row = TypeVar("_Row", bound=msgspec.Struct)
 
 
 def list_columns(row_type: type[msgspec.Struct]) -> str:
@@ -19,9 +15,9 @@ def list_columns(row_type: type[msgspec.Struct]) -> str:
     return ", ".join(fields[: len(fields) - len(row_type.__struct_defaults__)])
 
 
-def fetch_rows(
-    connection: SqlConnection, row_type: type[_Row], source: str, values: Sequence[Any] = ()
-) -> list[_Row]:
+def fetch_rows[Row: msgspec.Struct](
+    connection: SqlConnection, row_type: type[Row], source: str, values: Sequence[Any] = ()
+) -> list[Row]:
     """Select the columns of ``row_type``. ``source`` is the SQL after ``from``."""
     rows = fetch_all(connection, f"select {list_columns(row_type)} from {source}", values)
     return [row_type(**row) for row in rows]

@@ -12,8 +12,6 @@ the topics and groups that this broker should have, as ``expected.json`` lists t
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
-from __future__ import annotations
-
 # Importing the client and urllib would delay the help, so only the functions that need them do it.
 import re
 import uuid

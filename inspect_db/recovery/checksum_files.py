@@ -6,8 +6,6 @@ must not vouch for bytes that nothing has checked, and that time is not the reco
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from collections import deque

@@ -6,8 +6,6 @@ broker, and ``restore_plan`` says what it had to leave out. This module turns bo
 the operator, the most serious first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 

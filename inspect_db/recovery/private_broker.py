@@ -9,8 +9,6 @@ local ports, and replies with their numbers. Later it uses the socket to report 
 set of readable records, saved from the damaged log directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -6,8 +6,6 @@ A recovery saves the readable records of ``source`` (the *salvage*), and sends t
 *private broker* on a new directory. ``fill_from`` lists the backups that may supply lost records.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator, Mapping, Sequence

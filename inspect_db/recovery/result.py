@@ -7,8 +7,6 @@ records, of the file with the new consumer offsets, and of the file in which the
 correct topic settings.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Literal
 

@@ -8,8 +8,6 @@ In the report, ``missing`` has one entry for each kind of loss, the most serious
 is meant to copy into a shell.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -15,8 +15,6 @@ takes back the outputs that were already renamed. Nothing else outside the direc
 removed.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ A leftover counts as a loss unless it was removed on purpose, by a deletion, a t
 retention. ``backups.leftovers`` describes each one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -11,8 +11,6 @@ records, an equal record at the same offset.
 An *extent* is a byte range of a segment whose records have consecutive offsets.
 """
 
-from __future__ import annotations
-
 import os
 from array import array
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Build ``salvage.json`` from the saved partitions, and from what the whole directory shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -14,8 +14,6 @@ A *salvage* exports every readable record as JSON lines, from which a new broker
   loss unless it was removed on purpose, by a deletion, a truncation or retention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path

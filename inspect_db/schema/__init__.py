@@ -23,8 +23,6 @@ Columns that are joined with each other need the same type, because SQLite canno
 while offsets, revisions and lifecycle epochs are ``any``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -5,8 +5,6 @@ names what identifies a row, and then what people look for. CSV, JSON, pipes and
 the order of the schema.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

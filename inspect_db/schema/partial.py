@@ -4,8 +4,6 @@ A build or a conversion calls :func:`restrict` last, so that no empty table or p
 mistaken for a fact. :mod:`inspect_db.schema.coverage` says what is available.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

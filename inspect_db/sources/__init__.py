@@ -21,8 +21,6 @@ directories and archives until it finds evidence.
 docs/inspector-reference.md describes the rules for users.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import stat

@@ -10,8 +10,6 @@ updates its directory, so the broker must have done that between the two reads. 
 proof. A file that was written just before the archive was finished is only a hint.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Final, NamedTuple

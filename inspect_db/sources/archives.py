@@ -9,8 +9,6 @@ An incremental archive of GNU tar omits unchanged files, but has a *listing* of 
 directory. The listings are passed on too, so that an omitted file is not mistaken for a lost one.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import math

@@ -8,8 +8,6 @@ depend on the Python version. Symbolic links are created last, so no file is eve
 link.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

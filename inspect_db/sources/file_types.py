@@ -3,8 +3,6 @@
 The name is not used, because ticket systems and browsers often change it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

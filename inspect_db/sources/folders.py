@@ -20,8 +20,6 @@ A ``Candidate`` is a path that still has to be examined, and a ``Source`` is the
 repeats :func:`find_source` for as long as it gets another candidate.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

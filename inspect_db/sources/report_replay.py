@@ -11,8 +11,6 @@ positions, so the records get negative ones that only give their order. These po
 from the findings afterwards.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -15,15 +15,13 @@ If the user names a directory, :func:`is_report` selects the files to read, and
 Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -58,7 +56,6 @@ _Signed = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 #: msgspec has no upper bound above 2**63-1, so :class:`_ValidatedStruct` tests it.
 _Unsigned = Annotated[int, Meta(ge=0)]
 _State = Literal["active", "deleted"]
-_T = TypeVar("_T")
 
 
 class _ValidatedStruct(Struct, frozen=True, omit_defaults=True):
@@ -244,7 +241,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
     """Read reports of one log directory. Raises :class:`Failure`, also if they disagree."""
     first_seen: dict[str, tuple[str, object]] = {}
 
-    def require_same(subject: str, name: str, value: _T) -> _T:
+    def require_same[T](subject: str, name: str, value: T) -> T:
         """Return ``value``, or raise if an earlier report had another value for ``subject``."""
         first_file, first_value = first_seen.setdefault(subject, (name, value))
         if first_value != value:

@@ -1,7 +1,5 @@
 """List the backups in the directory of a nightly series, by their names alone."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@
 something to inspect. Commands receive the result as a :class:`Source`.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal

@@ -10,8 +10,6 @@ series, and their sizes and first bytes fit one archive. For the parts ``aa``, `
 the advice says that ``logs.tar.ac`` is missing, and gives ``cat logs.tar.[a-z][a-z]``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

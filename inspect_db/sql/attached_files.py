@@ -5,8 +5,6 @@ even a reader creates two files; a journal that a crash has left must be rolled 
 attaches no file in UTF-16 to one in UTF-8.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time
@@ -59,7 +57,7 @@ def _copy_with_retries(path: str, cleanup: ExitStack, retries: int = 8) -> str:
     copy = os.path.join(cleanup.enter_context(folder), os.path.basename(path))
     try:
         _copy_database(path, copy)
-    except (QueryError, FileNotFoundError, apsw.ReadOnlyError, apsw.CantOpenError):
+    except QueryError, FileNotFoundError, apsw.ReadOnlyError, apsw.CantOpenError:
         if not retries:
             raise
         folder.cleanup()

@@ -1,7 +1,5 @@
 """Read what ``build --history`` has added to a database, and from when the history is complete."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

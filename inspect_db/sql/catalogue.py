@@ -29,8 +29,6 @@ The ``occasion`` is the subject under which a query is listed. An ``[end time]``
 that stands for the end of its day, minute or second.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ A history can have millions of commits. Each function here is a binary search or
 it reads a few dozen commits through the index of revisions. Times are seconds since 1970.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple

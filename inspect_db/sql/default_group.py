@@ -4,8 +4,6 @@ The broker registers this group by itself, for its first topic. Until it commits
 that topic count as its lag, although nobody waits for them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP

@@ -8,8 +8,6 @@ running broker has newer segments than commits. Either would make every group lo
 of records would too, so a store in which only producers were active ends with its last commit.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from inspect_db.schema import SqlConnection

@@ -3,8 +3,6 @@
 The modules that adapt parameters and write notes use this instead of a full parser.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -16,8 +16,6 @@ The *stored form* of a name is text, or bytes if it is not UTF-8 or contains NUL
 ``original_text`` is the number as the program wrote it.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

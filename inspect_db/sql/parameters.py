@@ -28,8 +28,6 @@ indexes into the words. A *lookup* is a statement that tests whether the databas
 (:mod:`inspect_db.sql.name_lookup`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -12,8 +12,6 @@ frame is one record, whereas a journal frame can hold many. A payload in JSON ca
 character as an escape, so :class:`TextFilter` looks for those spellings too.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

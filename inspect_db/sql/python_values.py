@@ -5,8 +5,6 @@ Three subclasses of ``str`` record what a text was made from, so that the name l
 accordingly.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

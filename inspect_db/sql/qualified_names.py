@@ -4,8 +4,6 @@
 a name without a schema.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from inspect_db.compat.in_place import SUPPLEMENTED, name_temporary_view

@@ -5,16 +5,12 @@ page of a large table. Only the server's connections have the ``file_signature``
 a file has changed, so nothing is remembered for the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 from inspect_db.schema import SqlConnection
 
-_Result = TypeVar("_Result")
-_Arguments = TypeVarTuple("_Arguments")
 #: Each different statement, with the values of one of its executions.
 _Statements = dict[str, Any]
 _MAX_ENTRIES: Final = 1024
@@ -31,13 +27,13 @@ class _RecordingConnection:
         return self.connection.execute(sql, values)
 
 
-def run_cached(
-    read: Callable[[SqlConnection, *_Arguments], _Result],
+def run_cached[*Arguments, Result](
+    read: Callable[[SqlConnection, *Arguments], Result],
     connection: SqlConnection,
-    *arguments: *_Arguments,
+    *arguments: *Arguments,
     keep: int | None = None,
     is_permitted: bool = False,
-) -> _Result:
+) -> Result:
     """Return ``read(connection, *arguments)``, which runs once for each version of the file.
 
     The arguments must be hashable, and nobody may change the result. If results are large, ``keep``
@@ -48,7 +44,7 @@ def run_cached(
     if signature is None:
         return read(connection, *arguments)
     key = signature, read, *arguments
-    result: _Result
+    result: Result
     if cached := _results.get(key):
         result, statements = cached
         # Permissions are checked for the tables that SQLite reports while it compiles a statement.

@@ -11,8 +11,6 @@ in the common table expression :data:`LISTED`, so the rule applies to that part.
 :func:`list_compared_names` finds the names that any statement asks for, however complex it is.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass

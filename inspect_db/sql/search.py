@@ -17,8 +17,6 @@ records of an aborted transaction may be only in the transaction journal (``not 
 :func:`notes_on_journal` repeats the search there, and reports the number of matches.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter
@@ -225,7 +223,7 @@ def _result_columns(query: NamedQuery) -> tuple[str, ...]:
 def _translate_full_disk() -> Iterator[None]:
     try:
         yield
-    except (apsw.FullError, apsw.CantOpenError):
+    except apsw.FullError, apsw.CantOpenError:
         raise QueryError(NO_TEMPORARY_SPACE) from None
 
 

@@ -22,8 +22,6 @@ partition before it turns to the next.
 Time is measured up to the store's last event, and without an outage in which no group committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ Everywhere else, a name says what a column holds. But the ``at`` or ``version`` 
 can have any form, and a foreign table ``build`` says nothing about a log directory.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``cursus backup`` with real processes, files and accounts."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """What a cut keeps when jobs change its files, in the cases that the simulation rarely reaches."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The blocking interface refuses to work inside a running event loop, and then changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

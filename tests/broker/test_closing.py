@@ -1,7 +1,5 @@
 """Storage that is closed: it writes nothing and opens nothing, whoever still has it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """After a failed sync, a restart builds on nothing unsynced, or the engine advises a reboot."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Members of text enums as names and settings, and settings that do not exist."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 import pytest

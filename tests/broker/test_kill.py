@@ -6,8 +6,6 @@ files, real fsyncs, starts on what a start before has repaired, and an inspector
 that says the same as the broker each time.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

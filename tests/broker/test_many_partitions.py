@@ -1,7 +1,5 @@
 """Ten thousand partitions in a process that may open a thousand files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

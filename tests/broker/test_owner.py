@@ -1,7 +1,5 @@
 """A call from another thread, event loop or process works, or is refused before it writes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

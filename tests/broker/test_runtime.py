@@ -1,7 +1,5 @@
 """Storage on real directories: captures, cases, two processes, refusals that touch nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

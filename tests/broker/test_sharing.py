@@ -1,7 +1,5 @@
 """Threads or tasks share an engine while its disk fails. What they were told is stored, is."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

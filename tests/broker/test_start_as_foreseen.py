@@ -6,8 +6,6 @@ says so; one that refuses touches nothing; one that goes finds what was foreseen
 and leaves nothing to do for the next one.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A start says what is lost, what it has done and what to do now. A crash is not a loss."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 door; the ones that it has found stand here, each by itself.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

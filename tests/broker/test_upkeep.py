@@ -1,7 +1,5 @@
 """What a running store does by itself, and how that ends."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``cursus`` in this process, beside a real broker."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """``cursus``: a client for people and scripts, against a real broker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The help leads a user to the right command, also in another program."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ctrl-C before a command has begun: while Python is still reading its modules."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

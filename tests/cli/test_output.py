@@ -1,7 +1,5 @@
 """What listings print: exact text in pipes, one JSON value, and no traceback where nobody reads."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

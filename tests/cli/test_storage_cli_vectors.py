@@ -1,7 +1,5 @@
 """``cursus-storage``, byte for byte: golden vectors, captures, and what a user can do wrong."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """A command that cannot connect or log in names the missing setting."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

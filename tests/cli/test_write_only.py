@@ -3,8 +3,6 @@
 Source: docs/spec/README.md, decision 92.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 

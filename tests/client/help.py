@@ -1,7 +1,5 @@
 """A runner for asyncio tests, and a proxy and a dialler that break connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -105,7 +103,7 @@ class Proxy:
                 for direction in directions:
                     direction.cancel()
                 await asyncio.gather(*directions, return_exceptions=True)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             for end in (writer, to_broker):

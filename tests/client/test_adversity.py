@@ -1,7 +1,5 @@
 """What the client says while connections break and brokers die, compared with the truth."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

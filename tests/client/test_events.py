@@ -1,7 +1,5 @@
 """The event store: versions, snapshots, long histories and lost answers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

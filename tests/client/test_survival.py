@@ -4,8 +4,6 @@ Usually small; ``make survive`` runs the full size: twenty restarts, fifty membe
 cuts, and a handler of a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

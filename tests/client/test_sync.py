@@ -1,7 +1,5 @@
 """The client without asyncio: the same results, and threads that end."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tasks of the client: none ends in silence, none is left, and none asks too often."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import logging

@@ -3,8 +3,6 @@
 # A transaction raises its error in any of its calls, or at the end of its block.
 # ruff: noqa: PT012
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

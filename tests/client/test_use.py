@@ -1,7 +1,5 @@
 """What an application does with the client, against a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

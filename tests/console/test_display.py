@@ -1,7 +1,5 @@
 """Text from outside, made safe to show."""
 
-from __future__ import annotations
-
 from cursus.console.display import safe_line, safe_text
 from inspect_db.datasette import filters
 

@@ -5,8 +5,6 @@ that ended in another way than it may: a traceback, or an exit code that is none
 of its own. It is a program of its own so that ``strace -f`` can watch it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -5,8 +5,6 @@ cannot be told. Beside one that only appends and commits it can always be told.
 ``make soak MINUTES=60`` looks for an hour; the figures are on stdout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

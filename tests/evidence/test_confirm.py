@@ -6,8 +6,6 @@ on, for many N: by one operation, or to the end. So every step of what a broker 
 falls between every two steps of a look.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

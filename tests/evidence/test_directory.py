@@ -1,7 +1,5 @@
 """The walk sees everything, follows nothing, touches nothing, and hangs on nothing."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -8,8 +8,6 @@ must fall into a kind that nobody can see; the kinds and the reasons stand in
 small reader of its own, not by the code under test.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

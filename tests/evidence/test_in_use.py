@@ -1,7 +1,5 @@
 """The inspector on a directory that a running store is writing to."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """A directory of two million records is judged in bounded memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

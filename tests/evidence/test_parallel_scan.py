@@ -3,8 +3,6 @@
 Each test runs in a new interpreter, because a fork needs a process without threads.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -6,8 +6,6 @@ read-only bind mounts; where ``strace`` is installed, no call that could change
 anything may be seen at all.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """No command moves a time of the evidence, not even an access time."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Every name that docs/spec/journal.md, section 8 and docs/spec/segments.md, section 2
 list, and what is none of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from cursus import layout

@@ -1,7 +1,5 @@
 """The record codec against its vectors, and what the vectors cannot say."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

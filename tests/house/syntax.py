@@ -1,7 +1,5 @@
 """The syntax of modules, parsed once for all tests that look at it."""
 
-from __future__ import annotations
-
 import ast
 from functools import cache
 

@@ -4,8 +4,6 @@ The form is ``docs/spec/NAME.md``, then a comma and ``section`` or ``decision`` 
 number, or the plural with several numbers.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -4,8 +4,6 @@ The macros are in ``inspect_db/schema/__init__.py``. With a condition that is sp
 cannot tell a decision from an omission.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

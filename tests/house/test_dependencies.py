@@ -1,7 +1,5 @@
 """A dependency is declared when it is imported, and only then."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

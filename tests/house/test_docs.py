@@ -1,7 +1,5 @@
 """The documentation says what the code does, and says all of it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

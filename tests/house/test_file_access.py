@@ -5,8 +5,6 @@ Nothing else below ``cursus`` touches a file system. The exceptions stand here b
 name, with their reason, so that a new one is a decision and not an accident.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The tables of docs/coming-from-kafka.md name only commands, options and settings that exist."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

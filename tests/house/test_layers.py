@@ -3,8 +3,6 @@
 Imports inside functions, under ``TYPE_CHECKING`` and by name count, too.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache

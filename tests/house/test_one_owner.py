@@ -5,8 +5,6 @@ condition, a semaphore, a queue or a thread, of ``threading`` or ``asyncio``. Th
 stand here by name, with their reason.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

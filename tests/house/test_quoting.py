@@ -1,7 +1,5 @@
 """All printed commands quote their words with ``cursus.console.shell.quote``."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Databases, dumps, pages and cases of stores whose records no longer match their checksums."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

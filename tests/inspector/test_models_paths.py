@@ -1,7 +1,5 @@
 """``models.engine`` opens exactly the file that it is given, and cannot write to it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A database in Python: ``import inspect_db``."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 from pathlib import Path

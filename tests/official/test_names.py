@@ -1,7 +1,5 @@
 """Every public name of the official client, with its fields, defaults and results."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

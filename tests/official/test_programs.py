@@ -1,7 +1,5 @@
 """Programs written for the official client, run as they are."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

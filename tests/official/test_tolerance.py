@@ -1,7 +1,5 @@
 """The classes take what the official client takes, and raise what its programs catch."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import uuid

@@ -1,7 +1,5 @@
 """The advice of a finding names the files and records that it is about, and is safe to follow."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

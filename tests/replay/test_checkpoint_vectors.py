@@ -3,8 +3,6 @@
 Each file stands in a real directory and is judged against a log that is given.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

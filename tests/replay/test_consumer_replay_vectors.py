@@ -1,7 +1,5 @@
 """Golden scenarios of the replay of ``__consumer_offsets``, status and all."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import Any

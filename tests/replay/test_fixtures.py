@@ -4,8 +4,6 @@ The sentences of ``must_not`` are written for people, so the runner cannot check
 This module has a check for each, and fails for a sentence without one.
 """
 
-from __future__ import annotations
-
 import time
 import tracemalloc
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 ``journal_compaction_trace`` is about writing: it runs in ``test_journal_store.py``.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from dataclasses import replace

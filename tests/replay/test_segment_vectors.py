@@ -5,8 +5,6 @@ the files after opening) is the matter of the engine's tests; :data:`WRITING`
 names those members, and a member that nobody names fails here.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 from typing import Any

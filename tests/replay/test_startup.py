@@ -1,7 +1,5 @@
 """The plan as a whole: steps behind a refusal, order, actions, one scan for each segment."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

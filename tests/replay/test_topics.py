@@ -1,7 +1,5 @@
 """The manifest against the directories: what a broker makes of both, at steps 1 and 2."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -58,7 +58,7 @@ def mark(path, start=BLOCK):
         try:
             os.posix_fallocate(file.fileno(), start, size - start)
             reply = fcntl.ioctl(file, 0xC020660B, struct.pack("=QQI4xI60x", start, 1, 1, 1))
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             reply = bytes(88)
     if not struct.unpack_from("=I", reply, 72)[0] & 0x800:
         pytest.skip("this file system does not mark unwritten blocks")

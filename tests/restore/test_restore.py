@@ -1,7 +1,5 @@
 """``cursus restore`` and the positions that it writes, with a small salvage of a real directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

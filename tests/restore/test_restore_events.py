@@ -1,7 +1,5 @@
 """A restore of events that a broker refuses from other writers."""
 
-from __future__ import annotations
-
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
 from cursus.formats.record import Record

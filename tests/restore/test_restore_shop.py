@@ -1,7 +1,5 @@
 """The captured shops, through the printed bootstrap plan, with a restore that is killed twice."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

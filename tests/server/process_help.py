@@ -1,7 +1,5 @@
 """Run a whole broker process inside the test process, and send it HTTP requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

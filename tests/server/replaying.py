@@ -3,8 +3,6 @@
 What is compared, and how, is in ``fixtures/golden/wire-v2/transcripts/README.md``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import select

@@ -1,7 +1,5 @@
 """Test support: a broker in a thread, on a real socket and disk, and a simple blocking client."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

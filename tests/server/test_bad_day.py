@@ -1,7 +1,5 @@
 """Too few descriptors, a full or broken disk, and groups that would miss records."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

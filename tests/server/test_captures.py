@@ -1,7 +1,5 @@
 """A running broker serves what the original broker stored in the two shops."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

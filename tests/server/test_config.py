@@ -1,7 +1,5 @@
 """Where the value of a setting comes from, and what a bad configuration says."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

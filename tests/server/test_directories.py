@@ -1,7 +1,5 @@
 """The process on every captured directory: it starts as the verdict says, or says why not."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker whose start cannot sync stays alive and unready, so that no supervisor restarts it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -4,8 +4,6 @@ The broker collects reference cycles only after 50,000 new objects. So a cycle t
 request would keep thousands of payloads in memory.
 """
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

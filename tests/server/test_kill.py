@@ -5,8 +5,6 @@ the inspector, which judges the directory all the time beside it, never refuses.
 on the directory of the killed broker agree with the answers that its clients got.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess
@@ -87,7 +85,7 @@ class Load:
             except RefusedError as error:
                 self.failures.append(str(error))
                 return
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 client = None
                 time.sleep(0.01)
                 continue

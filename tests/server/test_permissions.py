@@ -1,7 +1,5 @@
 """The manual's table of permissions is true: a task needs all that are listed, and no others."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The process: what ends it, what its signals do, and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """``cursus.testing.Broker``. tests/system/test_broker_fixture.py tests the pytest fixture."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Checkpoints of a partition, byte for byte."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

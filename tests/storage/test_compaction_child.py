@@ -1,7 +1,5 @@
 """Compaction in another process: the same copies, and nothing left of one that was ended."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Evaluate deploy/alerts.yml with promtool, on the pages that a real broker has served."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

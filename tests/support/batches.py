@@ -1,7 +1,5 @@
 """Encode record batches for the server tests, which send them in publish requests."""
 
-from __future__ import annotations
-
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.record import WireRecord
 

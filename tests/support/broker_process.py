@@ -3,8 +3,6 @@
 A broker in a thread would share the GIL with its client, which hides faults that depend on timing.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

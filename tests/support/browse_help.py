@@ -1,7 +1,5 @@
 """Serve fixture databases with an in-process Datasette, for tests of the inspector's pages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

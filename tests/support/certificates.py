@@ -1,7 +1,5 @@
 """Create a self-signed certificate for a test of TLS."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The storage, replay and loader tests share them. They are in fixtures/golden/journal.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 A history has long runs of ordinary commits, with irregular records between them.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

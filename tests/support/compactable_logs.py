@@ -1,7 +1,5 @@
 """Open small partition logs on disk, for the storage tests of compaction and retention."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests of the format, the replay, the coordinator and the loader share them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

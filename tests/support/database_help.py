@@ -4,8 +4,6 @@ A fixture is a sample log directory below fixtures/. Results are cached for the 
 so a test must not modify them.
 """
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import sqlite3

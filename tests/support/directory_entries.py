@@ -1,7 +1,5 @@
 """Snapshot a log directory, so that a test can prove that a command did not change it."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests that damage directories at random use it to show that no input crashes the analysis.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

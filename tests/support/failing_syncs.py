@@ -1,7 +1,5 @@
 """Fail a sync, and also the steps with which the engine reacts to that."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

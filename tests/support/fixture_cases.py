@@ -3,8 +3,6 @@
 The helpers snapshot a directory, and run a check without root's permissions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Run functions in a forked child, one at a time, while the test goes on in the parent."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

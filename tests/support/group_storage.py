@@ -1,7 +1,5 @@
 """Run a real storage engine with a frozen clock, for the tests of the coordinators."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Change a log directory between database builds, for the tests of ``build --update``."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Load the golden test vectors of the transaction journal, for format and storage tests."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Build a small log directory with the embedded engine, and take data away from it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the examples in a page of the manual."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Damage the files of a log directory at random, for fuzz tests of the inspector."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run parts of the startup check with a callback for each batch, for replay and scan tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 The redaction tests search their output for the canary, to prove that no user data leaks.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Compute the rows of the table ``producer_runs`` without a database, for replay tests."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 
 from inspect_db.load.tables.sequences import count_sequences

@@ -3,8 +3,6 @@
 A question is a named query, with its parameters and its expected rows for several log directories.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ from the product, so that a bug in a codec, the replay or the loader cannot affe
 comparison.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -287,7 +285,7 @@ def metadata(path: str, partition: int, record: Record) -> Entry | None:
         else:
             return None
         when = parse_time(value["timestamp"]) if value["timestamp"] else (0, 0)
-    except (ValueError, AttributeError, TypeError, RecursionError):
+    except ValueError, AttributeError, TypeError, RecursionError:
         return None
     if when is None:
         return None
@@ -335,7 +333,7 @@ def _state(payload: bytes) -> dict[str, Any] | None:
             return None
         state: dict[str, Any] = value["transaction"]
         return {"messages": [], "offsets": [], "expired": False, "revision": 0} | state
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 
@@ -437,7 +435,7 @@ class Directory:
         try:
             manifest = json.loads(path.read_bytes(), object_hook=_check_manifest_object)
             return {item["name"]: item for item in manifest["topics"]}
-        except (ValueError, KeyError, TypeError, OSError):
+        except ValueError, KeyError, TypeError, OSError:
             return None
 
     @cached_property

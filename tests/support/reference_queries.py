@@ -4,8 +4,6 @@ Each public function has the name of its query, and loops over a directory that
 :mod:`reference_parser` has parsed. The tests of queries and pages use the results as a reference.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable

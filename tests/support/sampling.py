@@ -10,18 +10,14 @@ of each campaign and matrix, and ``--full-size`` runs all of it. ::
     size(8, 40)                     a fixture: the first value in the sample, else the second
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
-T = TypeVar("T")
 #: Fixtures that take ten times as long as the others.
 LARGE = ("shop-", "manifest-ten-thousand")
 SLOW_FOLDERS = [Path(__file__).resolve().parents[1] / name for name in ("campaigns", "system")]
@@ -66,5 +62,5 @@ def _is_in_sample(item: pytest.Item, cases: Counter[str]) -> bool:
 
 
 @pytest.fixture(scope="session")
-def size(pytestconfig: pytest.Config) -> Callable[[T, T], T]:
+def size[T](pytestconfig: pytest.Config) -> Callable[[T, T], T]:
     return lambda sample, full: full if pytestconfig.getoption("--full-size") else sample

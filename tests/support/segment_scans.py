@@ -3,8 +3,6 @@
 The tests in tests/evidence require the same result from both scanners.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Load the golden test vectors of segment files, for storage and replay tests."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A base class for the in-memory byte sources that tests pass to the scanners."""
 
-from __future__ import annotations
-
 
 class ByteSourceBase:
     """Implements ``pread_into`` and ``data_from`` on top of ``pread``, for non-sparse data."""

@@ -1,7 +1,5 @@
 """Check, repair and snapshot a single partition log, for the tests in tests/storage."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ The storage and coordinator tests use :class:`OperationRecorder` to record file 
 fail one of them.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

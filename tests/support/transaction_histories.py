@@ -4,8 +4,6 @@ Most transactions are ordinary commits. The rest have an *oddity*: an irregulari
 writer or a fault could cause.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a server or client test once over TCP and once over TLS, with the fixture ``transport``."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

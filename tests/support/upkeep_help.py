@@ -3,8 +3,6 @@
 Upkeep is the work that timers trigger, such as checkpoints, retention and compaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

@@ -9,8 +9,6 @@ With the variable ``WARM_BROKERS``, the server also forks the two private broker
 whose imports take most of its time.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """The rules in deploy/alerts.yml fire when they must, and at no other time, as promtool says."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The metrics and alerts about backups, also if their folder is unreadable or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The benchmarks run, with little data, so that they cannot rot; no time is judged here."""
 
-from __future__ import annotations
-
 import json
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The pytest fixture ``cursus_broker``, in projects of users."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

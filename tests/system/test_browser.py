@@ -4,8 +4,6 @@ Debian's Chromium through playwright; where there is none, these tests say so
 and are skipped. The server is a process of ``inspect-db serve``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

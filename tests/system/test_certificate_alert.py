@@ -1,7 +1,5 @@
 """The broker exports when its certificate expires, and the alert follows the one in use."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

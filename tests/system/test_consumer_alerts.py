@@ -1,7 +1,5 @@
 """The alerts about consumers, on scrapes of a real broker. Each scrape stands for one minute."""
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager, suppress
 

@@ -1,7 +1,5 @@
 """`make demo` tells the story of the README, and touches nothing of the user's."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

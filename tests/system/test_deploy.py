@@ -1,7 +1,5 @@
 """The files in deploy/ are good: as far as a tool here can say."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

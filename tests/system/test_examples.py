@@ -5,8 +5,6 @@ shows their output. The shell starts in an empty directory, which gets only what
 reader to have before its first example: a clone, or the samples.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The examples of the guide are run in their order, against one broker."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """One application runs in each host, is stopped as that host stops it, and has lost nothing."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The runbook, carried out: an August directory becomes a running broker of today."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -4,8 +4,6 @@ Nothing is downloaded: the wheel is built with the setuptools that is installed,
 and the new environment sees the dependencies of this one, but not the project.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Recorded sessions, and ways to give their bytes to a connection."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Records and batches for property tests."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from cursus.wire.batch import Batch, BatchHead

@@ -1,7 +1,5 @@
 """What a broker reads from a command, and what a client refuses to send."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable

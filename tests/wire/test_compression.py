@@ -1,7 +1,5 @@
 """Payloads are compressed for every reader, and decompressed into bounded buffers."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 import zlib

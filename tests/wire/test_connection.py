@@ -1,7 +1,5 @@
 """The state machine against recorded sessions, and against whatever may arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import pairwise

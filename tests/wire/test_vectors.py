@@ -1,7 +1,5 @@
 """The codecs against the vectors of the specification (docs/spec/wire-v2.md, section 14)."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

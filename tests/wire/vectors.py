@@ -1,7 +1,5 @@
 """The golden vectors of Wire v2, and decoded values in the form that they use."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

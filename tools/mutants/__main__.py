@@ -1,7 +1,5 @@
 """Run the fast tests that reach each mutant's line, and print the survivors and the score."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ A deleted call stays in the source, but never runs. Its function thus keeps its 
 and its nested functions, which ``runner.replace_source`` needs.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Choose the code to mutate, and draw mutants: a changed condition, or a deleted call."""
 
-from __future__ import annotations
-
 import ast
 import random
 import re

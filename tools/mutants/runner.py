@@ -1,7 +1,5 @@
 """Run collected tests in a fork of pytest, because collecting takes longer than most kills."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -3,8 +3,6 @@
 All methods can raise ``OSError`` and :class:`BackupError`.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tell from the directory of a live copy whether its updates go on. This takes no lock."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -50,5 +48,5 @@ def record_interval(disk: Durable, copy: Path, seconds: float) -> None:
 def _read_max_age(copy: Path) -> float:
     try:
         return read_document(copy / _MAX_AGE, float)
-    except (OSError, BackupError):  # the file is no reason to doubt the copy
+    except OSError, BackupError:  # the file is no reason to doubt the copy
         return _DEFAULT_MAX_AGE_SECONDS

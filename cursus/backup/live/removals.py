@@ -5,8 +5,6 @@ before its last start, so this module applies the rules of retention and compact
 listing. The settings may have changed meanwhile, so all that the broker has had since then count.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

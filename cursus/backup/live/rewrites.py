@@ -4,8 +4,6 @@ A broker rewrites three kinds of files: a log when it compacts it, the journal, 
 aggregates. Each function says whether the new file lacks only what such a rewrite drops.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

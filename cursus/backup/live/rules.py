@@ -13,8 +13,6 @@ succeeds. None of the broker's work excuses such a path, because retention, comp
 topic with the same name would soon make the loss look like that work.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

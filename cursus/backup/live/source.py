@@ -4,8 +4,6 @@ An update needs a running broker. A backup of a stopped one holds the lock that 
 would copy torn tails that the start removes. So nothing here opens the broker's lock file.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time
@@ -109,7 +107,7 @@ def open_update_source(log_dir: str) -> Iterator[UpdateSource]:
     try:
         lock = os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
         connection = connect_to_broker(log_dir, lock, is_update=True)
-    except (FileNotFoundError, BrokerNotReadyError):
+    except FileNotFoundError, BrokerNotReadyError:
         raise BrokerNotReadyError(
             f"no broker is ready on {log_dir}. An update needs a running broker of version 0.27.0 "
             "or later. If the broker has a container, run this command there"

@@ -8,8 +8,6 @@ accepted it.
 All methods can raise ``OSError``.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -75,7 +73,7 @@ class Spare:
             trees.sync_folders(disk, str(side))
         try:
             self._vouched = read_document(side / _UNFINISHED, State)
-        except (FileNotFoundError, BackupError):
+        except FileNotFoundError, BackupError:
             self._vouched = State()
             write_document(disk, side / _UNFINISHED, self._vouched)
         self.discard_incoming()

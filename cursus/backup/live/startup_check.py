@@ -6,8 +6,6 @@ where that of the last update has ended. A side keeps these places in ``scans.js
 file, everything is read once.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

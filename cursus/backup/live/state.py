@@ -1,10 +1,8 @@
 """What a live copy remembers between two updates, and between two processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -12,8 +10,6 @@ from cursus import layout
 from cursus.backup.channel import Limits
 from cursus.backup.copy_files import BackupError
 from cursus.storage.disk.durable import Durable, FileStatus
-
-T = TypeVar("T")
 
 #: The inode and the birth time. A file system soon uses the inode of a deleted file again. The
 #: device is left out, because its number can change at each boot.
@@ -83,7 +79,7 @@ def write_document(disk: Durable, path: Path, document: object) -> None:
     disk.replace_file(str(path), layout.temporary_file_name(str(path)), content)
 
 
-def read_document(path: Path, kind: type[T]) -> T:
+def read_document[T](path: Path, kind: type[T]) -> T:
     """Read such a file. Raises ``OSError`` and :class:`BackupError`."""
     try:
         return msgspec.convert(json.loads(path.read_bytes()), kind)

@@ -15,8 +15,6 @@ An update changes only the spare side, so it can end at any moment::
 So each byte is taken from the broker only once, and later damage to it does not reach the copy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -4,8 +4,6 @@ A log is durable in the archive before its replacement is written, synced, read 
 after a crash, each log is either as damaged as before or whole, and no marker is needed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

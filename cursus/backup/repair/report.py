@@ -1,7 +1,5 @@
 """Format what ``cursus repair`` prints. The caller escapes each line."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """One run of ``cursus repair``: check the paths, plan the repair, and make it if that is wanted."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Find the copies that a path stands for: a backup, a live copy, or a series with its live copy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Work out what an operator can do after a run, and the commands for that. ``report`` words it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

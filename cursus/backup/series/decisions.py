@@ -3,8 +3,6 @@
 ``earlier`` are always the members of the series without the new backup, from the oldest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple

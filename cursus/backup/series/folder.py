@@ -11,8 +11,6 @@ Beside the backups, the folder has::
 All methods can raise ``OSError``.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """List the backups of a series by their names. See :mod:`cursus.formats.recovery.series_names`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from pathlib import Path

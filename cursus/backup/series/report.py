@@ -1,7 +1,5 @@
 """Format what a run of a series prints. Each line is one entry in the log of a service."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple

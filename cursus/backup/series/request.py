@@ -1,7 +1,5 @@
 """The arguments of one run of a series, and the broker's settings that follow from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

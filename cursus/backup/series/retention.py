@@ -4,8 +4,6 @@ If records expire in the morning and the retention is raised at noon, the night'
 explain why they are gone. So a comparison assumes the strictest limits since its backup was made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A run locks the folder, and writes the record when it begins and when it ends. S
 ``running`` in an unlocked folder is that of a killed run.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -84,7 +82,7 @@ def read_record(folder: Path) -> RunRecord:
             return msgspec.json.decode(file.pread(_MAX_RECORD_BYTES, 0), type=RunRecord)
     except FileNotFoundError:
         return RunRecord()
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return RunRecord(result=RunResult.FAILED)
 
 

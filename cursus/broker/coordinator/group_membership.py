@@ -19,8 +19,6 @@ Source: docs/spec/consumer-metadata.md, sections 8.1 to 8.3; docs/spec/README.md
 and 82.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

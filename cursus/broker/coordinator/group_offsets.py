@@ -30,8 +30,6 @@ Source: docs/spec/consumer-metadata.md, sections 1, 2.5, 7 and 11; docs/spec/REA
 and 7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -17,8 +17,6 @@ that returns *reserves* the other partitions, until their members return and cla
 Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decision 112.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Protocol
 

@@ -27,8 +27,6 @@ Source: docs/spec/journal.md, sections 2.4 and 3.1; docs/spec/consumer-metadata.
 docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence

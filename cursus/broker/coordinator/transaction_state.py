@@ -18,8 +18,6 @@ Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md
 docs/spec/README.md, decisions 7 and 32.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import ChainMap
 from collections.abc import Iterable, Mapping, Sequence

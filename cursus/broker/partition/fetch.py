@@ -17,8 +17,6 @@ buffer.
 Source: docs/spec/journal.md, section 5; docs/spec/README.md, decisions 46 and 79.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -26,8 +26,6 @@ until their records are about to be removed.
 Source: docs/spec/journal.md, sections 6 and 7; docs/spec/broker.md, sections 8.2 and 8.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 

@@ -23,8 +23,6 @@ Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section
 docs/spec/README.md, decision 96.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -26,8 +26,6 @@ transaction (A at 0, B at 2), and ``markers`` has its last marker (A at 1, B at 
 Source: docs/spec/journal.md, section 5.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator

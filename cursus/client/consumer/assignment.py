@@ -14,8 +14,6 @@ Without handovers, a member holds exactly the partitions that are assigned to it
 Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 82 and 112.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence

@@ -43,8 +43,6 @@ the waiter. It finds no waiter in two common cases, and the tracker has a fallba
   ``record.value``. The context that runs this code (the *result user*) becomes the owner.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -54,7 +52,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from cursus.client import introspection
 from cursus.client.consumer.earlier_exceptions import EarlierExceptions
@@ -63,7 +61,6 @@ from cursus.client.introspection import AnyFuture, ExecutionContext, Thread, Wai
 
 log = logging.getLogger("cursus.client")
 
-_Result = TypeVar("_Result")
 #: How long a thread may take between submitting a job and waiting for its result.
 _SEARCH_SECONDS: Final = 0.25
 #: The longest delay that this may add to a call on the application's event loop.
@@ -456,15 +453,15 @@ class CommitTracker:
             self.earlier_exceptions.note_waiters(errors)
         return True
 
-    def watch_first_use(self, result: _Result) -> _Result:
+    def watch_first_use[Result](self, result: Result) -> Result:
         """Return the records for a new owner, watching for their first use if rule 2 needs it."""
         if not self.commits_on_close or self.owner is None or not self.owner.may_go_uncollected():
             return result
-        watch: FirstUseWatch[_Result] = FirstUseWatch(result, self._on_first_use)
+        watch: FirstUseWatch[Result] = FirstUseWatch(result, self._on_first_use)
         self.watch = watch
         return watch.value
 
-    def transfer_watch(self, original: object, result: _Result) -> _Result:
+    def transfer_watch[Result](self, original: object, result: Result) -> Result:
         """Watch ``result`` instead of ``original``, if that is being watched. Return ``result``.
 
         A wrapper of the consumer calls this when it gives the application another object than the

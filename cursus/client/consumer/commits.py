@@ -7,8 +7,6 @@ change of the group does not fence the partitions that the member still holds.
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -21,14 +21,12 @@ The cursor moves two offsets of the partition: ``position`` follows the last del
     take() -> None         position 9, processed 9; the consumer waits for the next page
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import length_hint
 from sys import exception
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any
 
 from cursus.client import introspection
 from cursus.client.batches import Record
@@ -36,8 +34,6 @@ from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, 
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
 from cursus.formats.arguments import to_number
-
-_Taken = TypeVar("_Taken")
 
 
 class Cursor:
@@ -158,7 +154,7 @@ class Cursor:
         self._reader = reader
         return True
 
-    def _watch_first_take(self, taken: _Taken | None) -> _Taken | None:
+    def _watch_first_take[Taken](self, taken: Taken | None) -> Taken | None:
         """Return the first records of a new reader.
 
         If the reader is a task that returns them, some other task will process them. The tracker

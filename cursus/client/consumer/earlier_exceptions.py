@@ -9,15 +9,12 @@ Raising an exception again gives it a new traceback. So an exception that still 
 traceback was not raised while the records were processed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from types import TracebackType
-from typing import TypeAlias
 
 #: Exceptions and their tracebacks. The key is the ``id()``, because a class may compare by value.
-_Snapshot: TypeAlias = dict[int, tuple[BaseException, TracebackType | None]]
+type _Snapshot = dict[int, tuple[BaseException, TracebackType | None]]
 
 
 def _take_snapshot(errors: Iterable[BaseException | None]) -> _Snapshot:

@@ -21,13 +21,11 @@ Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8
 docs/spec/README.md, decisions 74, 79 and 85.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, Literal, NamedTuple, Protocol, cast
 
 from cursus.client.batches import FetchedPage
 from cursus.client.client import Client
@@ -52,7 +50,6 @@ _LONG_POLL_SECONDS: Final = 20.0
 _MAX_CONNECTIONS: Final = 16
 #: Maximum number of buffered pages of such a partition.
 _MAX_PAGES: Final = 2
-_Result = TypeVar("_Result")
 
 
 class Source(Protocol):
@@ -381,9 +378,9 @@ class Fetcher:
         """Add the next page to ``state``."""
         return await self._retry_during_outage(state, partial(self._try_fetch_page, source, state))
 
-    async def _retry_during_outage(
-        self, state: PartitionState, attempt: Callable[[], Awaitable[_Result]]
-    ) -> _Result:
+    async def _retry_during_outage[Result](
+        self, state: PartitionState, attempt: Callable[[], Awaitable[Result]]
+    ) -> Result:
         """Repeat an attempt until the broker has been away for ``reconnect_timeout`` seconds."""
         client = self._client
         loop = asyncio.get_running_loop()

@@ -8,14 +8,11 @@ To watch a value, this module changes its ``__class__`` to a generated subclass.
 attribute access or operator, the subclass restores the original class and calls the callback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-_Value = TypeVar("_Value")
 #: Special methods that Python calls without going through ``__getattribute__``.
 _OPERATORS: Final = (
     *("__eq__", "__ne__", "__hash__", "__str__", "__copy__"),
@@ -33,11 +30,11 @@ class Batch(list[Any]):
     __slots__ = ()
 
 
-class FirstUseWatch(Generic[_Value]):
+class FirstUseWatch[Value]:
     """While this object exists, the first use of ``value`` calls ``callback(value)``."""
 
-    def __init__(self, value: _Value, callback: Callable[[_Value], object]) -> None:
-        self.value = cast("_Value", Batch(value)) if isinstance(value, list) else value
+    def __init__(self, value: Value, callback: Callable[[Value], object]) -> None:
+        self.value = cast("Value", Batch(value)) if isinstance(value, list) else value
         self.callback = callback
         _watches[id(self.value)] = self
         original_class: type = type(self.value)

@@ -16,8 +16,6 @@ other, and do not wait for such a reader. They only read each other's attributes
 Source: docs/client-reference.md; docs/spec/wire-v2.md, section 8.5.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence

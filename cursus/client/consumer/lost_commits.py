@@ -13,8 +13,6 @@ there was a recovery.
 Source: docs/client-reference.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -15,8 +15,6 @@ the group, so that a handover does not wait for heartbeats.
 Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 75, 82 and 112.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

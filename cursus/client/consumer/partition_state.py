@@ -14,8 +14,6 @@ order, and its cursor hands their records to the application. The offsets are::
 :mod:`cursus.client.consumer.cursor` moves ``processed`` and ``position``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

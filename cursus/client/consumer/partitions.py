@@ -8,8 +8,6 @@ short time. So a slow application gets the new record of a quiet partition soon,
 of a backlog takes minutes. The rest of a page waits for the next turn of its partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

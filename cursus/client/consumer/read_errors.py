@@ -12,8 +12,6 @@ own is no busy loop. The other partitions continue meanwhile.
 Source: docs/client-reference.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Final

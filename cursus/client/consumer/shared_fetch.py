@@ -8,8 +8,6 @@ at once, and so the memory for fetched records. Partitions with few new records 
 own, because a page of a backlog can keep its slot for minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """What a consumer reads, for the parts of the consumer that need these names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

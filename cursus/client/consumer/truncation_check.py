@@ -22,8 +22,6 @@ Each request is sent once, because the callers retry, with their own time limits
 Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 85.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Final

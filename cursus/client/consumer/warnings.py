@@ -5,8 +5,6 @@ The consumer logs these texts, and the command line prints them.
 Source: docs/client-reference.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cursus.client.network.responses import GroupStatus

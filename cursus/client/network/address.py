@@ -6,8 +6,6 @@ expired certificate, or a server that is not a Cursus broker.
 Source: docs/spec/wire-v2.md, sections 1, 3 and 11.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import socket
@@ -231,7 +229,7 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
             await loop.create_connection(lambda: connection, sock=await _connect_socket(address))
             await connection.opened
-    except (OSError, WireError, ConnectionFailed):
+    except OSError, WireError, ConnectionFailed:
         return False
     finally:
         connection.abort()

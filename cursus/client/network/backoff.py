@@ -5,8 +5,6 @@ connection. During an outage, the client logs at most one warning every ten seco
 when the outage ends.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from random import Random

@@ -18,8 +18,6 @@ JSON header and then a batch.
 Source: docs/spec/wire-v2.md, sections 1 and 2.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

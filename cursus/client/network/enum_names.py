@@ -19,8 +19,6 @@ The last row is about event sourcing, where the events with one key form an *agg
 client of the original (upstream) Cursus project sent such keys under their old names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
 from typing import Final
@@ -161,5 +159,5 @@ async def _probe(ask: Ask, command: Command, field: str, name: str) -> bytes | N
     """Return the response, or ``None`` if nothing has this name, or can have it."""
     try:
         return await ask(command, {field: name, PROBE_FIELD: True})
-    except (NotFound, InvalidRequest):
+    except NotFound, InvalidRequest:
         return None

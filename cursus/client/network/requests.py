@@ -9,12 +9,10 @@ An application may name a topic or group with an enum member. Earlier releases s
 in use (:mod:`cursus.client.network.enum_names`). For a plain string, ``old_name()`` is ``None``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from cursus.client.errors import (
     ClientClosed,
@@ -54,8 +52,6 @@ _MAX_PIPELINED: Final = 128
 _BYTE_BUFFERS: Final[frozenset[type]] = frozenset({bytes, bytearray, memoryview})
 #: The buffer formats of the pointers of ctypes to objects, bytes and text.
 _POINTER_FORMATS: Final = frozenset("OzZ")
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Component(Protocol):
@@ -276,9 +272,9 @@ async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: flo
     return value
 
 
-async def run_pipelined(
-    call: Callable[[_Item], Coroutine[Any, Any, _Result]], items: Sequence[_Item]
-) -> list[_Result]:
+async def run_pipelined[Item, Result](
+    call: Callable[[Item], Coroutine[Any, Any, Result]], items: Sequence[Item]
+) -> list[Result]:
     """Call ``call`` for all items concurrently, and return the results in order.
 
     This pipelines the requests instead of waiting for each response. The first error cancels all
@@ -286,7 +282,7 @@ async def run_pipelined(
     """
     if len(items) == 1:
         return [await call(items[0])]
-    results: list[_Result] = []
+    results: list[Result] = []
     for start in range(0, len(items), _MAX_PIPELINED):
         tasks = [
             asyncio.ensure_future(call(item)) for item in items[start : start + _MAX_PIPELINED]

@@ -7,11 +7,9 @@ A response is either text of the form ``OK name=value …`` or a JSON document.
 Source: docs/spec/wire-v2.md, sections 7.2 and 8.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -26,7 +24,6 @@ from cursus.client.errors import (
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.wire.arguments import HOLDING_FIELD, parse_holding
 
-_Value = TypeVar("_Value")
 _FIELD: Final = re.compile(r"([A-Za-z_]+)=(\[[^\]]*\]|\S*)")
 _OFFSETS: Final = re.compile(r"P(\d+):earliest=(\d+):latest=(\d+):leo=(\d+):hwm=(\d+)")
 
@@ -222,7 +219,7 @@ def parse_group_status(response: bytes) -> GroupStatus:
     return parse_json(response, GroupStatus)
 
 
-def parse_json(response: bytes, kind: type[_Value]) -> _Value:
+def parse_json[Value](response: bytes, kind: type[Value]) -> Value:
     """Parse a JSON response."""
     try:
         return msgspec.json.decode(response, type=kind)
@@ -239,7 +236,7 @@ class _Published(msgspec.Struct, frozen=True):
     last_offset: int
 
 
-def convert_fields(values: Mapping[str, Any], kind: type[_Value]) -> _Value:
+def convert_fields[Value](values: Mapping[str, Any], kind: type[Value]) -> Value:
     """Convert each value in a response to the type of its field in ``kind``."""
     try:
         return msgspec.convert(values, kind, strict=False)

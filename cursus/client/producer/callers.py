@@ -14,8 +14,6 @@ The asyncio producer uses :class:`CallerResolver`, and the blocking one uses :fu
 Both run for every record, so both cache their last result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -24,7 +22,7 @@ from concurrent.futures import Future as Job
 from functools import partial
 from operator import attrgetter
 from types import CodeType, CoroutineType, MethodType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from weakref import ref
 
 import msgspec
@@ -66,7 +64,7 @@ class Caller(msgspec.Struct, gc=False):
 #: The last caller in a thread, as ``(probe, expected, caller)``. ``probe`` is a cheap function,
 #: such as "is that task still running?". The blocking producer reuses ``caller`` while the probe
 #: returns ``expected``. This is a plain tuple because it is unpacked for every record.
-CachedCaller: TypeAlias = tuple[Callable[[], object], object, Caller]
+type CachedCaller = tuple[Callable[[], object], object, Caller]
 
 
 def _always_false() -> bool:

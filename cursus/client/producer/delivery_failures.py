@@ -34,13 +34,11 @@ as complete, the loop adds no records to a complete loss, and the caller removes
 If a signal interrupts the wait, nothing is removed, and the next flush raises the losses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from cursus.client.errors import CursusError, RecordsLost, is_outcome_unknown, records_lost_class
@@ -80,9 +78,9 @@ class Loss:
 
 
 #: How many records of each loss come from one thread or task.
-LossCounter: TypeAlias = dict[Loss, int]
+type LossCounter = dict[Loss, int]
 #: The counters of one caller. A ``put()`` in ``wait_for()``, for example, belongs to two tasks.
-CallerCounters: TypeAlias = list[LossCounter]
+type CallerCounters = list[LossCounter]
 
 
 class Flush:

@@ -14,8 +14,6 @@ docs/client-reference.md, "Producers", gives the cost.
 Source: docs/spec/wire-v2.md, section 8.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64encode
 from functools import partial

@@ -6,8 +6,6 @@ override written for it may need an argument, call the other method, or take a l
 holds. Such a call would fail, recurse or deadlock, so it is skipped or interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

@@ -25,8 +25,6 @@ To keep ``put()`` fast, a batch reserves buffer space for many records at once (
    turn. It also pauses if the event loop must run (:mod:`cursus.client.loop_pauses`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

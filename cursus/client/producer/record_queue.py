@@ -18,8 +18,6 @@ If a record fails here and its caller is waiting for the result, that caller get
 Otherwise the record is counted as a *loss*, which the next ``flush()`` raises.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
@@ -45,7 +43,7 @@ RECORD_OVERHEAD: Final = 64
 MAX_RECORD_SIZE: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
 #: After this many records, :meth:`RecordQueue.drain` yields to the tasks that send batches.
 _MAX_RECORDS_PER_DRAIN: Final = 8192
-_NO_TOPIC: Final = object()
+_NO_TOPIC = sentinel("_NO_TOPIC")
 
 #: What the caller of a record waits for. A blocking ``put()`` waits for nothing, or for space if
 #: the buffer is full. In both cases, the next flush reports a failure. An asyncio ``put()`` waits
@@ -258,7 +256,7 @@ class RecordQueue:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
         # Consecutive records usually have the same topic, so these three values are reused.
-        topic = _NO_TOPIC
+        topic: str | _NO_TOPIC = _NO_TOPIC
         partition_count = 0
         side_queue = None
         for _ in range(_MAX_RECORDS_PER_DRAIN):

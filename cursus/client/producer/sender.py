@@ -22,8 +22,6 @@ flush raises them. If A awaits one of them after all, that record is subtracted 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, section 8.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import deque

@@ -7,14 +7,12 @@ reaches a known bad block ends before it, and one that begins there fails at onc
 Source: docs/spec/README.md, decision 24.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from bisect import bisect_right, insort
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol, Self, TypeVar
+from typing import Final, Protocol, Self
 
 #: The kernel reads whole pages, so one bad sector of 512 bytes costs this much.
 BLOCK_BYTES: Final = 4096
@@ -24,7 +22,6 @@ FAILING_DISK: Final = "The disk is failing, and must be replaced"
 COPY_WITH_DDRESCUE: Final = (
     "To copy a file with a bad block, use `ddrescue`, because `cp` and `rsync` lose the rest of it"
 )
-_T = TypeVar("_T")
 
 
 class _Readable(Protocol):
@@ -52,7 +49,9 @@ class BadBlocks:
     def __init__(self) -> None:
         self._starts: dict[str, list[int]] = {}
 
-    def read(self, path: str, fd: int, length: int, position: int, call: Callable[[int], _T]) -> _T:
+    def read[T](
+        self, path: str, fd: int, length: int, position: int, call: Callable[[int], T]
+    ) -> T:
         """Pass to ``call`` how many of the ``length`` bytes at ``position`` it may read."""
         try:
             return call(self._limit(path, fd, length, position))

@@ -1,7 +1,5 @@
 """List the deleted files that the broker of a log directory still has open, from ``/proc``."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

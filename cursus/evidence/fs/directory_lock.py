@@ -1,7 +1,5 @@
 """Lock a directory of backups. A lock file would need free space and the right owner."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

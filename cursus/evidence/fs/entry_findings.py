@@ -8,8 +8,6 @@ in Go. They are reported as older or newer storage.
 Source: docs/spec/README.md, decision 24; docs/spec/journal.md, section 8.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@
 reads as zeros and is not stored.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator

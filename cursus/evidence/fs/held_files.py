@@ -3,8 +3,6 @@
 ``LogDirectory.open`` returns these, so no reader can combine new bytes with the listed sizes.
 """
 
-from __future__ import annotations
-
 import os
 
 from cursus.evidence.fs.files import EvidenceFile

@@ -4,8 +4,6 @@ A second mount, or a volume that ignores case, gives a directory a name that its
 Every command that must not write in a log directory checks its output path here.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

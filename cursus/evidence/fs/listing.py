@@ -29,8 +29,6 @@ with that.
 Source: docs/spec/README.md, decision 38.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

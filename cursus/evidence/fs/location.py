@@ -1,7 +1,5 @@
 """The location of a log directory: where its files are read, and the name that messages use."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -3,8 +3,6 @@
 Source: docs/spec/README.md, decision 15.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from typing import Final

@@ -11,8 +11,6 @@ for arrays. It only moves forward, so every byte of the file is read once.
 Source: docs/design.md, principle 6.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A log is a *suspect* if the startup check has found damage in it, if it is short
 file says, or if it is gone. Only a suspect is read again, to list its lost offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

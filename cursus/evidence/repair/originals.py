@@ -1,7 +1,5 @@
 """Find the originals of a log's lost records in copies, and put the repaired log together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

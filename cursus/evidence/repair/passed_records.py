@@ -4,8 +4,6 @@ A consumer skips a gap, and an operator may move a group past a record that it c
 copy that supplies a record shows how far a group had read while that record was intact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Decide whether copies can repair a directory, by a startup check of what it would be."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -15,8 +15,6 @@ Suppose that it expected offset 40, and found a run with the offsets 43 to 99.
 Source: docs/spec/README.md, decision 39.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -7,8 +7,6 @@ startup. A *frame* is a length field and its record. ``ref`` describes the segme
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final

@@ -18,8 +18,6 @@ the partition begins.
 Source: docs/spec/segments.md, sections 3 and 5; docs/design.md, principle 10.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Any, Final

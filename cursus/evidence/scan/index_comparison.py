@@ -6,8 +6,6 @@ the log.
 Source: docs/spec/segments.md, section 5.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

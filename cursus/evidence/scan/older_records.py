@@ -12,8 +12,6 @@ fields that one release wrote, until one fits.
 Source: docs/spec/older-generations.md.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -33,8 +33,6 @@ Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, deci
 22.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import Final, Literal

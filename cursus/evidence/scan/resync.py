@@ -17,8 +17,6 @@ own. The oldest, layout A, stores no offsets, so the search has to count them.
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -17,8 +17,6 @@ release, whose records have no magic.
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principle 10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

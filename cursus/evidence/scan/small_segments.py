@@ -15,8 +15,6 @@ describes a segment file, and ``visit`` is the callback that receives its record
 Source: docs/spec/segments.md, sections 3, 4, 10 and 11; docs/design.md, principles 6 and 10.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -21,8 +21,6 @@ stores no offsets, so the scan counts them.
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final

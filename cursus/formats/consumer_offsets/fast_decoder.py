@@ -9,8 +9,6 @@ the same values. Every other payload needs the strict reader.
 Source: docs/spec/consumer-metadata.md, sections 2.2 and 3.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from operator import eq
@@ -72,7 +70,7 @@ def read(payload: bytes) -> RecordDocument | None:
         return joined
     try:
         document = _decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     if not _is_valid_timestamp(document.timestamp):
         return None
@@ -90,7 +88,7 @@ def read_all(payloads: list[bytes]) -> Sequence[RecordDocument | None]:
     if max(map(len, payloads), default=0) <= PIECE_BYTES:
         try:
             documents = list(map(_decode, payloads))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             pass
         else:
             times = [document.timestamp for document in documents]

@@ -10,8 +10,6 @@ The inspector shows these records, but they never change the state of a broker.
 Source: docs/spec/consumer-metadata.md, sections 12 and 13.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -6,8 +6,6 @@ its key modulo the number of partitions.
 Source: docs/spec/consumer-metadata.md, sections 1.1, 2 and 13.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from functools import lru_cache

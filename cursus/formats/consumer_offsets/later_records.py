@@ -22,8 +22,6 @@ numbers the snapshots of the group's state.
 Source: docs/spec/later-generations.md, section 3.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace

@@ -36,8 +36,6 @@ carries the payload. *Upstream* Cursus is the original broker, which is written 
 Source: docs/spec/consumer-metadata.md, sections 1.1, 2, 3, 4, 12 and 13.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Decode Base64 in the same way on every version of Python."""
 
-from __future__ import annotations
-
 import base64
 
 

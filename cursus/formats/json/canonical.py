@@ -18,8 +18,6 @@ Source: docs/spec/README.md, decisions 16, 30 and 31; docs/spec/manifest.md, sec
 docs/spec/consumer-metadata.md, sections 2.2 and 3; docs/spec/journal.md, section 1.4.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

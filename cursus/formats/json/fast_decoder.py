@@ -17,8 +17,6 @@ A read has three steps:
 3. Convert the struct: parse its timestamps, fill in missing members, and call the factory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Annotated, Any, Final
@@ -71,7 +69,7 @@ class FastReader:
                 or canonical_json.try_compact_fast(document) == data
             ):
                 return convert(document)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             pass
         return None
 

@@ -17,8 +17,6 @@ member gets the zero value of its type: 0, an empty string or collection, false,
 Source: docs/spec/README.md, decisions 16, 30 and 31.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

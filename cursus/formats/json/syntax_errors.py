@@ -5,8 +5,6 @@ The ``json`` module has changed them for two kinds of error. This module returns
 reports.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import NamedTuple

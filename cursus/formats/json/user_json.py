@@ -1,24 +1,21 @@
 """Decode a JSON file that a user may have edited, and explain syntax errors in simple terms."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from cursus.formats.json.syntax_errors import JsonSyntaxError, normalize_error
 from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_user_text
 
-_Value = TypeVar("_Value")
 #: A trailing comma at the end of a line. It cannot be inside a string, which has no line ends.
 _TRAILING_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
 
 
-def decode(
-    data: bytes, result_type: type[_Value], description: str, *, allow_trailing_comma: bool = False
-) -> _Value:
+def decode[Value](
+    data: bytes, result_type: type[Value], description: str, *, allow_trailing_comma: bool = False
+) -> Value:
     """Decode a JSON file in any common encoding, and convert it to the type ``result_type``.
 
     ``allow_trailing_comma`` allows a comma after the last item. It is for a file with one item per

@@ -18,8 +18,6 @@ The kinds of risk are::
     lost_compaction        retention will delete keys that a source's ``compact`` policy keeps
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, Literal

@@ -28,8 +28,6 @@ Source: docs/spec/journal.md, sections 5.1, 6.1 and 6.2; docs/spec/later-generat
 section 5.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

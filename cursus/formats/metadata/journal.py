@@ -34,8 +34,6 @@ would assign, and has nothing to do with the high watermark of a partition.
 Source: docs/spec/journal.md, section 1.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Mapping, Sequence

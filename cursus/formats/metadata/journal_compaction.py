@@ -7,8 +7,6 @@ and its periodic compactions all use this module.
 Source: docs/spec/journal.md, section 1.8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ with each change of its definition, and its *lifecycle epoch* with each truncati
 Source: docs/spec/later-generations.md, section 2.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Final

@@ -19,8 +19,6 @@ payloads for one key and version.
 Source: docs/spec/later-generations.md, section 5.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -40,14 +40,12 @@ In an *event-sourcing* topic, the records of each key are numbered events, which
 Source: docs/spec/manifest.md, sections 2, 3, 5.1 and 6; docs/spec/README.md, decisions 16 and 30.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from cursus import layout
 from cursus.catalogue.findings import FormatError
@@ -76,9 +74,6 @@ RESERVED_NAMES: Final = frozenset(
         layout.RAFT,
     }
 )
-
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,12 +339,12 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     return Manifest(tuple(definitions_by_name[name] for name in sorted(definitions_by_name)))
 
 
-def _with_topic_position(
+def _with_topic_position[Result](
     data: bytes,
     items: list[JsonValue],
     index: int,
-    check: Callable[[], _Result],
-) -> _Result:
+    check: Callable[[], Result],
+) -> Result:
     """Run ``check`` for the topic ``items[index]``. Add its index and position to an error."""
     try:
         return check()

@@ -5,21 +5,18 @@ staged records of the transaction journal: the startup check keeps hundreds of t
 and reads each only once or twice.
 """
 
-from __future__ import annotations
-
 import zlib
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Any, ClassVar, Final, TypeVar, overload
+from typing import Any, ClassVar, Final, overload
 
 import msgspec
 
-T = TypeVar("T")
 #: Fewer items are not worth the time of a compression.
 _MIN_COMPRESSED_ITEMS: Final = 16
 
 
-class PackedSequence(Sequence[T]):
+class PackedSequence[T](Sequence[T]):
     """An immutable sequence that is equal to a list of the same items.
 
     Each access decodes all items, so iterate instead of using indexes in a loop. Text must not

@@ -3,8 +3,6 @@
 The client and the engine log these texts, and ``cursus topic`` prints those about settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any

@@ -13,8 +13,6 @@ People also make lists themselves, so the reader takes what ``sha256sum -c`` tak
 lines, indentation, CRLF, a single space or tab, and ``SHA256 (path) = digits``.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

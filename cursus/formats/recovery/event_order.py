@@ -9,8 +9,6 @@ the partition. So if the versions 1, 2, 4 and 5 of a key have survived, only 1 a
 restore would leave out.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: What to do if saved events and those of the broker have the same versions.

@@ -8,8 +8,6 @@ at 0.
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import fields
 from typing import Any

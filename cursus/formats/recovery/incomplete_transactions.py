@@ -7,8 +7,6 @@ An empty list means that no transaction is incomplete. If the files cannot show 
 an entry without a transactional ID.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final, Literal
 

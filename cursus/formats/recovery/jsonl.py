@@ -10,8 +10,6 @@ written as a JSON string. Other bytes are written as ``{"base64":"…"}``, so no
 --jsonl`` reads them.
 """
 
-from __future__ import annotations
-
 import codecs
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
@@ -97,7 +95,7 @@ def decode_if_canonical(block: bytes) -> list[RecordLine] | None:
     """Decode many lines at once, if they have exactly the bytes that :func:`encode` gives them."""
     try:
         lines = _DECODER.decode_lines(block)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     return lines if encode_all(lines) == block else None
 
@@ -124,7 +122,7 @@ def make_text_only_decoder(
     def decode_all(block: bytes) -> list[Any] | None:
         try:
             return decoder.decode_lines(block)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return None
 
     return decode_all
@@ -141,7 +139,7 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
             decoded: Iterable[RecordLine | None]
             try:
                 decoded = (_DECODER.decode(line),)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except msgspec.MsgspecError, UnicodeDecodeError:
                 # The slow path. An editor may also have ended lines with a CR alone.
                 decoded = map(_decode_edited_line, line.rstrip(b"\r\n").split(b"\r"))
             for item in decoded:

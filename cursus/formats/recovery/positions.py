@@ -29,8 +29,6 @@ some records twice, but skips none.
 option, so that every release can read them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -8,8 +8,6 @@ that are not UTF-8 are stored as lone surrogates. Whoever can write the director
 record, so it is only printed and compared. No path in it is ever opened.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass
@@ -62,7 +60,7 @@ def decode(data: bytes) -> ReplaceRecord | None:
         if record.source is not None:
             paths.append(record.source)
         paths_are_valid = all(isinstance(path, str) and _is_absolute_path(path) for path in paths)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
     return record if paths_are_valid and record.role in ("log_dir", "archive", "copy") else None
 

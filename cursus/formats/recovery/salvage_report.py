@@ -28,11 +28,8 @@ The damaged directory can also come from an older or later release of upstream C
 broker in Go. The field names below are stored in the file, and a reader ignores unknown fields.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final, Literal
 
 import msgspec
@@ -373,7 +370,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return (*self.group_differences, *of_partitions)
 
     def find_access_risks(
-        self, restored: Policies, other_sources: Mapping[str, Policies] = MappingProxyType({})
+        self, restored: Policies, other_sources: Mapping[str, Policies] = frozendict()
     ) -> tuple[Risk, ...]:
         """Return the topics that the ``restored`` policies open to more clients than before.
 

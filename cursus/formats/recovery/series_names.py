@@ -3,8 +3,6 @@
 The names are a stored format: the systemd units of earlier releases write and read them too.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from enum import StrEnum

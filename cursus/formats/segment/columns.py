@@ -34,11 +34,9 @@ Go) write up to ``CDM6``. The *older layouts* ``A``, ``B`` and ``unversioned`` h
 Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import numpy as np
 from msgspec.structs import astuple
@@ -285,7 +283,6 @@ _BLOCK_BYTES: Final = 64
 _NO_TRANSACTION: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
 #: The formats that can be decoded by columns.
 MAGICS: Final = (MAGIC, b"CDM5", b"CDM6")
-_T = TypeVar("_T")
 
 
 def record_prefix(topic: bytes, partition: int) -> bytes:
@@ -335,13 +332,13 @@ def decode_older(
     )
 
 
-def _decode_valid_rows(
+def _decode_valid_rows[T](
     data: Bytes,
     start: Int64s,
     length: Int64s,
     position: Int64s,
-    read: Callable[[_ColumnDecoder], _T],
-) -> _T:
+    read: Callable[[_ColumnDecoder], T],
+) -> T:
     """Call ``read`` for the frames before the first invalid one, and return its result."""
     while True:
         try:

@@ -12,8 +12,6 @@ compaction that was interrupted before it renamed the new log.
 Source: docs/spec/segments.md, sections 2, 9 and 13.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 CONTENT: Final = b"cursus-compaction-v1\n"

@@ -13,8 +13,6 @@ transaction::
 Source: docs/spec/segments.md, section 4.3; docs/spec/journal.md, section 3.1.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

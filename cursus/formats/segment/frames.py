@@ -5,8 +5,6 @@ A *frame* is a record after a 4-byte length field, as in a segment file.
 Source: docs/spec/segments.md, sections 3 and 4.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from dataclasses import dataclass

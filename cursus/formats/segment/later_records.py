@@ -22,8 +22,6 @@ bytes of a record, which name its format.
 Source: docs/spec/segments.md, section 20; docs/spec/later-generations.md, section 1.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -16,8 +16,6 @@ it, but starts with an empty index.
 Source: docs/spec/segments.md, section 5.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable

@@ -19,8 +19,6 @@ called ``envelope_length``. *Upstream* is the original Cursus broker, which is w
 Source: docs/spec/older-generations.md; docs/spec/segments.md, section 19.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ and ``unversioned`` have none. *Upstream* is the original Cursus broker, which i
 Source: docs/spec/segments.md, sections 19 and 20.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal, cast
 

@@ -17,8 +17,6 @@ Source: docs/spec/journal.md, sections 3.1, 4 and 6.3; docs/spec/consumer-metada
 docs/spec/README.md, decisions 7, 32, 42, 58, 59 and 60.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 

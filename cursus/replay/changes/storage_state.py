@@ -10,8 +10,6 @@ frame.
 Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and 63.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

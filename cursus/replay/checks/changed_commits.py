@@ -7,8 +7,6 @@ each key counts too.
 Source: docs/spec/README.md, decision 106.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cursus.catalogue import FINDINGS

@@ -7,8 +7,6 @@ memory, so that file still says whose event it is.
 Source: docs/spec/README.md, decision 107.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final

@@ -29,8 +29,6 @@ those that are *unreachable* because they follow damage, are only kept for displ
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from typing import Final

@@ -13,8 +13,6 @@ segment is *deleted*, or it follows damage and so is *unreachable*.
 Source: docs/spec/consumer-metadata.md, sections 1 and 5.3.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby

@@ -9,8 +9,6 @@ gives it a new *epoch*. The *manifest* declares the topics.
 Source: docs/spec/consumer-metadata.md, section 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from cursus.catalogue.findings import Finding, finding

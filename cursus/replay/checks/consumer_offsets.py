@@ -14,8 +14,6 @@ snapshot of a run, and ``apply`` to jump to the last one. At the end, it calls `
 Source: docs/spec/consumer-metadata.md, section 5.5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import le

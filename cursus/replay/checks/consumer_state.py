@@ -12,8 +12,6 @@ record as a :class:`ConsumerRow`. There can be millions of snapshots, so they st
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Final, Literal

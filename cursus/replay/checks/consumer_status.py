@@ -16,8 +16,6 @@ The status distinguishes registrations and deletions of groups (*lifecycle* reco
 Source: docs/spec/consumer-metadata.md, sections 5.1 to 5.3 and 5.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ The broker uses these rules for appends, and the startup check for the commits t
 Source: docs/spec/journal.md, section 6.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ The other functions use it to decide whether a commit still applies.
 Source: docs/spec/README.md, decision 65; docs/spec/consumer-metadata.md, section 7.7.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from cursus.formats.metadata.journal import Transaction

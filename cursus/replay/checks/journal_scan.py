@@ -18,8 +18,6 @@ Cursus.
 Source: docs/spec/journal.md, sections 1 and 2; docs/spec/README.md, decisions 3 and 10.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Mapping

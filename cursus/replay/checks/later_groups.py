@@ -20,8 +20,6 @@ create a group if it has only snapshots, or only commits in the old format witho
 Source: docs/spec/later-generations.md, section 3.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, fields, replace

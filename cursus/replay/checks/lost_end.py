@@ -21,8 +21,6 @@ shows, and no group is ahead of it.
 Source: docs/spec/README.md, decisions 11 and 98.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -16,8 +16,6 @@ All offsets after it are marked ``estimated``.
 Source: docs/spec/older-generations.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

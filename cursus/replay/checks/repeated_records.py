@@ -13,8 +13,6 @@ broker forgets idle producers. So the suspected records are read again, and comp
 Source: docs/spec/README.md, decision 114.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import pairwise

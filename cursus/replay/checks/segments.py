@@ -15,8 +15,6 @@ Source: docs/spec/segments.md, sections 9, 11, 12 and 18; docs/spec/README.md, d
 28.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

@@ -7,8 +7,6 @@ a copy of its result that includes them, and never lower an offset.
 Source: docs/spec/later-generations.md, section 3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -19,8 +19,6 @@ topic may have been truncated between 10 and 20.
 Source: docs/spec/journal.md, sections 1.8 and 3.1; docs/spec/README.md, decision 65.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -19,8 +19,6 @@ A transaction is identified by its transactional ID and epoch. In the arrays, a 
 Source: docs/spec/journal.md, section 5.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Mapping, Set
 from typing import Final

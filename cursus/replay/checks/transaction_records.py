@@ -18,8 +18,6 @@ mentions them. To save memory, the index can omit their details.
 Source: docs/spec/journal.md, sections 3.1 and 5.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence

@@ -13,8 +13,6 @@ lost only if neither retention nor a new life of its topic (``topic_lives``) can
 Source: docs/spec/README.md, decision 65.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

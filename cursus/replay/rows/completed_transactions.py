@@ -16,8 +16,6 @@ startup check later unpacks the few that it needs.
 Source: docs/spec/journal.md, section 5.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -20,8 +20,6 @@ wherever a run ends.
 Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from typing import Final

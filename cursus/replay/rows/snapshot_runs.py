@@ -22,8 +22,6 @@ that are not valid snapshots, such as the registration of a group, are kept unde
 Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ file in the guard records the command's arguments. ``cursus/backup/guard.py`` wr
 ``action`` is the advice for the operator.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final

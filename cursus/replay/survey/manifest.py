@@ -8,8 +8,6 @@ and its ``effect`` says what a broker does about it at startup.
 Source: docs/spec/manifest.md, sections 2.3, 3 and 4.1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from cursus import layout

@@ -16,8 +16,6 @@ are marked ``estimated``, which means that they are only lower bounds.
 Source: docs/spec/older-generations.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise

@@ -10,8 +10,6 @@ repeat its transactions or its event versions, so it can only serve as a backup 
 Source: docs/spec/broker.md, section 9.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

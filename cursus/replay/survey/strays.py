@@ -8,8 +8,6 @@ and its ``effect`` says what a broker does about it at startup. A topic is *unde
 manifest does not list it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice

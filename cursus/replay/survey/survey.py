@@ -9,8 +9,6 @@ The *manifest* declares the topics. A partition is ``live`` if the broker opens 
 Source: docs/spec/manifest.md, sections 3 and 4; docs/spec/README.md, decisions 22 and 33.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 

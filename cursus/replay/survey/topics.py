@@ -24,8 +24,6 @@ about it. ``effect=None`` selects the default for the code.
 Source: docs/spec/manifest.md, sections 3.2, 4 and 5.4; docs/spec/README.md, decisions 9, 26 and 33.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice

@@ -16,14 +16,12 @@ Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; doc
 decisions 43, 44, 46, 71, 79, 80, 85 and 111.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import Final, TypeVar
+from typing import Final
 from weakref import ref
 
 from cursus import layout
@@ -71,8 +69,6 @@ MAX_FETCH_BYTES: Final = 60 << 20
 _INLINE_ENCODE_BYTES: Final = 1 << 15
 #: Maximum number of read positions of a connection, and of patterns with a round-robin counter.
 MAX_CURSORS: Final = 1 << 16
-
-_Key = TypeVar("_Key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,7 +279,7 @@ async def _read_or_wait(
             await waiter.wait(deadline)
 
 
-def _store_bounded(values: dict[_Key, int], key: _Key, value: int) -> None:
+def _store_bounded[Key](values: dict[Key, int], key: Key, value: int) -> None:
     """Store a value under a key that a client chose. Forget the oldest value if there are many."""
     values.pop(key, None)
     values[key] = value

@@ -7,8 +7,6 @@ an error as the response, so every request is answered.
 Source: docs/spec/wire-v2.md, sections 7.1, 7.3 and 10.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback

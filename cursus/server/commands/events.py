@@ -16,8 +16,6 @@ Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4; do
 decisions 62, 81 and 83.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

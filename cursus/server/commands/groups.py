@@ -7,8 +7,6 @@ Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/consumer-metadata.
 and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75, 82 and 112.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Final

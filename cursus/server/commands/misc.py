@@ -3,8 +3,6 @@
 Source: docs/spec/wire-v2.md, sections 7.3, 8.8 and 11.
 """
 
-from __future__ import annotations
-
 from cursus.server.context.request import Call
 from cursus.server.context.responses import ok, refuse
 

@@ -15,8 +15,6 @@ Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, sections 7.5 and
 docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial

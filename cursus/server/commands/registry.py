@@ -5,11 +5,8 @@ Dispatch, authorisation, the metrics and the reference page use this table.
 Source: docs/spec/wire-v2.md, sections 4.2, 7 and 8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final, Literal
 
 from cursus.server.commands import (
@@ -325,9 +322,7 @@ _ENTRIES: Final = (
 )
 
 #: Every command that has a handler. EXIT has no handler, because a client simply closes its socket.
-COMMANDS: Final[Mapping[Command, Entry]] = MappingProxyType(
-    {entry.command: entry for entry in _ENTRIES}
-)
+COMMANDS: Final[Mapping[Command, Entry]] = frozendict({entry.command: entry for entry in _ENTRIES})
 
 
 def required_permissions(entry: Entry, arguments: Mapping[str, str]) -> tuple[str, ...]:

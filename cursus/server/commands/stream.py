@@ -14,8 +14,6 @@ Source: docs/spec/wire-v2.md, section 9; docs/spec/broker.md, section 8.4; docs/
 decisions 47 and 74.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.broker.partition.partition import Partition

@@ -6,8 +6,6 @@ Source: docs/spec/wire-v2.md, section 8.1; docs/spec/broker.md, section 7; docs/
 decisions 45, 52 and 53.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ The state of a transaction is ``open``, ``committing`` (decided), ``committed`` 
 Source: docs/spec/wire-v2.md, section 8.6; docs/spec/README.md, decisions 37, 50, 58, 69, 72 and 73.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cursus import layout

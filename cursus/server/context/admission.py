@@ -18,8 +18,6 @@ waiting for that memory, the broker disconnects a slow client (:class:`SlowClien
 Source: docs/spec/wire-v2.md, section 2.2; docs/spec/README.md, decision 48.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

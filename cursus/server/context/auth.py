@@ -8,8 +8,6 @@ broker checks topic policies with an empty principal.
 Source: docs/spec/broker.md, section 6.5; docs/spec/wire-v2.md, section 11.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 from collections.abc import Iterable, Mapping

@@ -6,8 +6,6 @@ from clients never becomes the name of a counter, so the number of counters is l
 Source: docs/spec/broker.md, section 5.4; docs/spec/README.md, decision 51.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Container

@@ -1,9 +1,6 @@
 """The argument of every command handler: a command with its fields, its sender and the services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 from cursus.server.context.responses import Outcome, Streaming, refuse
 from cursus.server.context.services import Services
@@ -54,4 +51,4 @@ class Call:
         return value
 
 
-Handler: TypeAlias = Callable[[Call], Outcome | Streaming]
+type Handler = Callable[[Call], Outcome | Streaming]

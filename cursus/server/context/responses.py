@@ -12,12 +12,10 @@ A handler checks its request and returns one of these results immediately::
 Frequent commands therefore need neither a task nor a coroutine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, Literal, Protocol, TypeAlias
+from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
@@ -47,7 +45,7 @@ NO_RESPONSE: Final = _NoResponse.NO_RESPONSE
 
 
 #: The final response to a client.
-Response: TypeAlias = Payload | ErrorReply | Literal[_NoResponse.NO_RESPONSE]
+type Response = Payload | ErrorReply | Literal[_NoResponse.NO_RESPONSE]
 
 
 class TwoFrames(msgspec.Struct, frozen=True):
@@ -101,7 +99,7 @@ class Streaming:
     release: Callable[[], None]
 
 
-Outcome: TypeAlias = Response | AfterDisk | Coroutine[Any, Any, Response | TwoFrames | AfterDisk]
+type Outcome = Response | AfterDisk | Coroutine[Any, Any, Response | TwoFrames | AfterDisk]
 
 
 def ok(**fields: object) -> bytes:

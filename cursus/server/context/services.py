@@ -1,13 +1,11 @@
 """The objects that command handlers use: the storage, and the state of the server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from cursus.broker.coordinator.group_membership import Membership
 from cursus.broker.storage import Storage
@@ -23,8 +21,6 @@ from cursus.settings.table import Config
 from cursus.storage.disk.executor import Executor, run_job
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
-
-T = TypeVar("T")
 
 
 class OpenStream(Protocol):
@@ -79,7 +75,7 @@ class Services:
         self.time_searcher = TimeSearcher()
         self._lifecycle_operations: dict[str, Literal["delete", "truncate"]] = {}
 
-    async def run_in_thread(self, job: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, job: Callable[[], T]) -> T:
         """Run a function in a thread, so that it does not block the event loop."""
         result: T = await run_job(self._executor, self.loop, job)
         return result

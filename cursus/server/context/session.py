@@ -1,7 +1,5 @@
 """The state that all requests of a connection share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple

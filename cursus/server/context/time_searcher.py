@@ -1,7 +1,5 @@
 """Schedule the searches of ``LIST_OFFSETS since=``; ``storage.log.time_search`` has the rule."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from weakref import WeakKeyDictionary

@@ -4,8 +4,6 @@ These are groups that will miss records, rejected writes with ``acks=0``, and ig
 fields.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ touches it, and nothing waits for that thread: a scrape takes its last result, a
 leaves it behind. The live copy can be on yet another disk, so it has a thread of its own.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

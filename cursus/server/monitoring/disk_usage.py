@@ -8,8 +8,6 @@ compacted, so their total is cached for each partition until then.
 Source: docs/spec/broker.md, section 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

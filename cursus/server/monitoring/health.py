@@ -7,8 +7,6 @@
 Source: docs/spec/broker.md, sections 2.4 and 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ connection without a request ends after 5 seconds, or almost at once if others a
 Source: docs/spec/broker.md, sections 2.1, 3 and 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Iterator

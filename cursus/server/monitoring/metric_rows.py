@@ -16,8 +16,6 @@ the partition row ``('{partition="0",topic="bills"} ', 0, 40, 42)`` becomes::
 Source: docs/spec/broker.md, sections 5.2 and 5.3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

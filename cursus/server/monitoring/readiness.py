@@ -6,8 +6,6 @@ clients, but keeps running to report the reason.
 Source: docs/spec/broker.md, sections 2.4, 4 and 9.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Final

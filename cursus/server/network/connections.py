@@ -3,8 +3,6 @@
 Source: docs/spec/wire-v2.md, section 2.2; docs/spec/broker.md, section 3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

@@ -15,8 +15,6 @@ After False, ``on_resume`` tells the connection when to repeat the call. Once th
 request, the connection itself returns the memory to the shared object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cursus.server.context.admission import Admission

@@ -7,8 +7,6 @@ is not ready and retries after a growing delay.
 Source: docs/spec/wire-v2.md, section 2.2; docs/spec/broker.md, section 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -4,8 +4,6 @@ The broker process creates a :class:`SocketServer` after its startup check. This
 the storage's settings from the configuration, and registers the configured (static) groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

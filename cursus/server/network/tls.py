@@ -9,8 +9,6 @@ must never wait for input.
 Source: docs/spec/broker.md, section 6.4.
 """
 
-from __future__ import annotations
-
 import getpass
 import logging
 import os
@@ -79,7 +77,7 @@ def _read_chain(context: ssl.SSLContext) -> list[_Validity]:
             info = item.get_info()
             start, end = (ssl.cert_time_to_seconds(info[key]) for key in ("notBefore", "notAfter"))
             chain.append(_Validity(end, end - start))
-    except (ssl.SSLError, ValueError, AttributeError):
+    except ssl.SSLError, ValueError, AttributeError:
         return []  # a metric must not prevent a start
     return chain
 

@@ -26,8 +26,6 @@ Nothing is written to the log directory. If a cut would need more descriptors or
 have, it is *lost*: it releases everything, the job continues, and the backup needs a new cut.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Collection

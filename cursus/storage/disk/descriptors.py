@@ -4,8 +4,6 @@ The server and ``open_logs`` take their limits from here. Each part has its own 
 clients cannot take the descriptors that the storage or the health pages need.
 """
 
-from __future__ import annotations
-
 import resource
 from typing import Final, NamedTuple
 

@@ -10,18 +10,15 @@ The owner of a file starts one job at a time, so jobs need no locks (``write_que
 Source: docs/design.md, principle 12.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
 from threading import Lock, Thread, current_thread
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from cursus.storage.disk.loop_affinity import require_engine_loop
 
-T = TypeVar("T")
 #: Number of threads that wait for disks. Each file has at most one fsync in progress.
 WORKERS: Final = 16
 #: A worker thread older than this many seconds ends instead of waiting for the next job. glibc
@@ -144,7 +141,7 @@ async def run_job(executor: Executor, loop: asyncio.AbstractEventLoop, job: Job)
     return await future
 
 
-async def await_shielded(task: asyncio.Future[T]) -> T:
+async def await_shielded[T](task: asyncio.Future[T]) -> T:
     """Wait for a task that continues if the caller is cancelled. Its error is then ignored."""
     # Retrieve the exception, so that asyncio does not log it as never retrieved.
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -14,8 +14,6 @@ unmount is not, because another mount of the volume, as in a container, keeps th
 Source: docs/spec/broker.md, section 9.1.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Iterator

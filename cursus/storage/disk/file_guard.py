@@ -16,8 +16,6 @@ that may be the last copy, and passes it to ``rescue``.
 Source: docs/spec/broker.md, section 9.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ and a later write can succeed.
 Source: docs/spec/segments.md, section 16; docs/spec/broker.md, section 9.2.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.formats.timestamps import UnixClock

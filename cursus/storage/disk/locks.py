@@ -11,8 +11,6 @@ each other. Programs that only inspect a directory take no lock, but read ``/pro
 Source: docs/spec/segments.md, section 17; docs/spec/README.md, decision 15.
 """
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os
@@ -211,7 +209,7 @@ class LastWriterFile:
             return False
         try:
             fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, writer.pid)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, writer.pid)
         return False

@@ -4,8 +4,6 @@ The stores use this for conditions such as a full disk, which would otherwise fi
 line for each request.
 """
 
-from __future__ import annotations
-
 import logging
 
 log = logging.getLogger("cursus.storage.episode")

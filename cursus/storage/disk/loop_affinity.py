@@ -8,8 +8,6 @@ thread that holds the engine lock counts as the loop's thread (``blocking_lock``
 Source: docs/design.md, principle 12.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import _get_running_loop
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 need not have descriptors, so none of this is a part of ``WritableFile``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

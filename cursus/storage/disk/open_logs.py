@@ -6,8 +6,6 @@ been unused for a while also close their files. Each ``PartitionLog`` reports it
 :class:`OpenLogs` of the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final, Protocol

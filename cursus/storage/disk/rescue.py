@@ -14,8 +14,6 @@ copy that the operator takes from ``/proc`` belongs.
 Source: docs/spec/broker.md, section 9.4.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -35,21 +35,18 @@ again, but for at most half the duration of that write.
 Source: docs/spec/segments.md, sections 6 and 8.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from cursus.storage.disk.executor import DoneCallback, Executor, Job, resolve_future
 from cursus.storage.disk.loop_affinity import is_on_loop, require_engine_loop
 from cursus.storage.errors import OpenFailedError, WriteRefusedError, is_fatal
 
-Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
 DurableCallback = Callable[[BaseException | None], None]
 
@@ -99,7 +96,7 @@ class _Entry:
         self.truncates_to = truncates_to
 
 
-class _Write(Generic[Item]):
+class _Write[Item]:
     """Data that is written in one job, up to ``end``."""
 
     __slots__ = ("end", "items")
@@ -109,7 +106,7 @@ class _Write(Generic[Item]):
         self.end = end
 
 
-class LogQueue(Generic[Item]):
+class LogQueue[Item]:
     """The queue of one log, on the event loop.
 
     ``next`` is the end of the added data, and everything below ``durable`` is on disk. ``failure``

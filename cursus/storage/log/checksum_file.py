@@ -7,8 +7,6 @@ again, its slot must be removed durably. The files are derived, so no append her
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Its own bytes say nothing, so it is named by the offset that follows the last re
 Source: docs/spec/segments.md, sections 11 and 24.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Final

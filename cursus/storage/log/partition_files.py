@@ -19,8 +19,6 @@ number.
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -9,14 +9,11 @@ removes or replaces these files.
 Source: docs/spec/segments.md, section 11.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import groupby
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -47,7 +44,7 @@ class SegmentEnd(NamedTuple):
     size: int
 
 
-NO_ENDS: Final[Mapping[int, SegmentEnd]] = MappingProxyType({})
+NO_ENDS: Final[Mapping[int, SegmentEnd]] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,6 @@ file that permits gaps between its offsets.
 Source: docs/spec/segments.md, sections 2 and 12.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -11,8 +11,6 @@ offset.
 Source: docs/spec/segments.md, sections 2 and 5 to 7.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ over many segments lists the directory once, and parses only the names that it m
 offset has a fixed width in a name, which lets a binary search find them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ have the last hours of that history. The delay is bounded, because a start repla
 Source: docs/spec/segments.md, section 14.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.replay.retention_rules import Segment

@@ -15,8 +15,6 @@ A search consists of short jobs, its *steps*, which ``cursus.server.context.time
 Source: docs/spec/README.md, decision 108.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final, NamedTuple
 

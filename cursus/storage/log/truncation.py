@@ -8,8 +8,6 @@ segment that it would remove or shorten was compacted.
 Source: docs/spec/segments.md, section 15.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Sequence
 

@@ -23,8 +23,6 @@ open or committing. Long after it has finished, its ID expires, and only a *tomb
 Source: docs/spec/journal.md, sections 1.7, 1.8 and 2.5.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -26,8 +26,6 @@ committing.
 Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -30,8 +30,6 @@ any time.
 Source: docs/spec/manifest.md, sections 2.3, 4.3, 5 and 6; docs/spec/README.md, decisions 33 and 34.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

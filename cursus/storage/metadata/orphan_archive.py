@@ -15,8 +15,6 @@ to the directory, and the function moves nothing. It also moves nothing if a bro
 Source: docs/spec/manifest.md, section 9; docs/spec/segments.md, section 17.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -18,8 +18,6 @@ Source: docs/spec/manifest.md, sections 1, 4.1, 4.3 and 5.1 to 5.4; docs/spec/RE
 33.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -15,8 +15,6 @@ For example, two records each consist of a one-byte length and a value::
 structured NumPy type (a *structure*), one call reads several adjacent fixed-size fields.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -24,8 +24,6 @@ number that is equal in all records is reduced to one ``int``, which saves the a
 Source: docs/spec/wire-v2.md, section 5.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Final
 

@@ -34,8 +34,6 @@ field: a buffer with the start and length of each record's value.
 Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache

@@ -20,8 +20,6 @@ whether that is the case.
 Source: docs/spec/wire-v2.md, section 5; docs/spec/segments.md, section 3.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

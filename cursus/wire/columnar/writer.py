@@ -12,11 +12,9 @@ treats n bytes as one element. ``sliding_view(data, n)`` has such an element at 
 so indexing it reads or writes n bytes at many positions at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,9 +23,9 @@ from cursus.formats.segment.frames import sliding_view
 from cursus.formats.segment.text_column import Bytes, Int64s, TextColumn
 
 #: A number for each row, or one number for all rows.
-Numbers: TypeAlias = int | NDArray[Any]
+type Numbers = int | NDArray[Any]
 #: One field: the same bytes in every row, or a value for each row.
-FieldValues: TypeAlias = bytes | NDArray[Any] | TextColumn
+type FieldValues = bytes | NDArray[Any] | TextColumn
 
 #: Minimum width, in bytes, at which to look for evenly spaced values.
 _MIN_STRIDED_BYTES: Final = 64

@@ -4,8 +4,6 @@ It shows the group's lag, and where that is unknown, its distance to the leading
 has its own scale, so that a retired or nightly group does not flatten the outage of another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from itertools import groupby, pairwise

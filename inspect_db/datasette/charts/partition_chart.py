@@ -13,8 +13,6 @@ and ``previous_last`` is the last offset before it. A record is *unreachable* if
 follows damage at which a broker stops reading. ``hwm`` is the high watermark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

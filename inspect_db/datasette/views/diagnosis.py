@@ -1,7 +1,5 @@
 """The views of the overview, the findings and the comparison with a backup."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from datasette.utils import tilde_decode

@@ -1,7 +1,5 @@
 """The views of the inventory, and of the reports that ``cursus-storage`` would print."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cursus.console.display import safe_text

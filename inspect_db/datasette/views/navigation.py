@@ -1,7 +1,5 @@
 """The views that lead to other pages: the lists of databases and queries, and unknown URLs."""
 
-from __future__ import annotations
-
 import sqlite3
 from difflib import get_close_matches
 from typing import Any
@@ -22,7 +20,7 @@ from inspect_db.pages.diagnosis import overview
 async def _read_summary(database: Any) -> Any:
     try:
         return await database.execute_fn(overview.summarize_database)
-    except (Forbidden, sqlite3.Error, LookupError, TypeError, ValueError):
+    except Forbidden, sqlite3.Error, LookupError, TypeError, ValueError:
         return None  # the other databases are still listed, and this one's page has the reason
 
 

@@ -1,7 +1,5 @@
 """The views of the search, of a partition's records, of single records and of aggregates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The view of the timeline."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from inspect_db.datasette.responses import (

@@ -1,7 +1,5 @@
 """The view of the page that lists the records of a whole topic."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

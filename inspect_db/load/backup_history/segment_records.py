@@ -1,7 +1,5 @@
 """Look up the records of a segment of ``__consumer_offsets`` by their offsets in that log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import accumulate

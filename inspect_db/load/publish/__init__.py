@@ -12,8 +12,6 @@ The kept file is on disk before the old one is replaced, so an interruption lose
 Source: docs/database.md, "What a build keeps".
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import ExitStack, suppress

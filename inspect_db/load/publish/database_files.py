@@ -1,7 +1,5 @@
 """Lock, link and replace the file of a SQLite database that other programs may have open."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

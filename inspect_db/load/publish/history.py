@@ -3,8 +3,6 @@
 The old database is ``main`` in each connection, and is read in its own schema, without conversion.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from typing import Final, NamedTuple

@@ -15,12 +15,10 @@ from an untrusted source. The first byte of a stored value shows whether the oth
 compressed.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar, get_args
+from typing import Final, get_args
 
 import apsw
 import msgspec
@@ -45,7 +43,6 @@ _MAX_UNPACKED: Final = 512 << 20
 _MIN_COMPRESSED_BYTES: Final = 512
 #: Shorter arrays are stored without delta encoding.
 _MIN_DELTA_LENGTH: Final = 64
-Cached = TypeVar("Cached")
 _UNCOMPRESSED, _COMPRESSED = b"\0", b"\1"
 
 
@@ -161,7 +158,7 @@ def encode_scan(cached: CachedScan) -> bytes | None:
     try:
         data = _ENCODER.encode(cached)
         round_trips = _SCAN_DECODER.decode(data).report == cached.report
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return _pack(data) if round_trips else None
 
@@ -215,7 +212,7 @@ def _pack(data: bytes) -> bytes:
     return _COMPRESSED + compressed if len(compressed) < 0.75 * len(data) else _UNCOMPRESSED + data
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
+def _decode[Cached](decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
     try:
         if not isinstance(data, bytes):
             raise TypeError("not bytes")

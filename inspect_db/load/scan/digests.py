@@ -7,8 +7,6 @@ Each block is 1 MiB. The digest of a file is computed from the digests of its bl
 the new part of a growing file has to be read.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ different shards must not collide. So with two processes, one assigns the IDs 1,
 the other 2, 4, 6.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import deque

@@ -3,8 +3,6 @@
 Adjacent records usually have the same, so they share a row. A row never spans two batches.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

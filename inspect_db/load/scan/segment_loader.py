@@ -11,8 +11,6 @@ oldest record format stores no offsets, so after a loss they are only ``estimate
 rows get null instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final

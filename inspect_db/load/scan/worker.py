@@ -5,8 +5,6 @@ database. The worker writes rows to *shards*, which are small databases with the
 parent copies the shards to its database and deletes them.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

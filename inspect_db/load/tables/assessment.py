@@ -12,8 +12,6 @@ the directory's path, the options or the configuration, because a change of thes
 build.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ the checkpoint, and ``effective`` after startup. The *lifecycle epoch* of a topi
 truncated; ``marker_epoch`` is the value in the topic's own file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from cursus import layout

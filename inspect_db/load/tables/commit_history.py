@@ -18,8 +18,6 @@ then unknown, so no losses are reported for that group and topic.
 A summary covers every snapshot outside deleted segments, even if a broker rejects or ignores it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import groupby

@@ -18,11 +18,8 @@ resulting groups and offsets. Names with ``later`` concern the record formats of
 releases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 
 from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
 from cursus.formats.consumer_offsets.records import ConsumerRecord
@@ -107,7 +104,7 @@ def load_consumers(
     writer: Writer,
     result: ConsumerResult,
     logs: LogOffsets,
-    unverified_reasons: Mapping[str, str] = MappingProxyType({}),
+    unverified_reasons: Mapping[str, str] = frozendict(),
     added: AddedRecords | None = None,
 ) -> None:
     """Write the result of the replay, and the records that are not snapshots.

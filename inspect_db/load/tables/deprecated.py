@@ -12,8 +12,6 @@ If a log has new records of producer ``p`` with the epochs 41 and 42, only the r
 epoch 41 onwards are *outdated*. They are deleted and computed again.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Write the table ``files``: the entries of the log directory, and digests of their content."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ its startup, and the files that it changes. The steps for the operator are in ``
 In a row, ``file_id`` is a path, which the ``Writer`` replaces with the file's number.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields

@@ -21,8 +21,6 @@ Frames that follow damage have ``salvage`` set. No broker reads them, but they c
 Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ that make up a group's present state, and ``problem`` says why a later release w
 record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from cursus.formats.consumer_offsets.later_records import TRANSACTIONAL

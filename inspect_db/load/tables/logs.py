@@ -10,8 +10,6 @@ segment follow those of the previous one. ``hwm`` is the high watermark.
 In a row, ``file_id`` is a path, which the ``Writer`` replaces with the file's number.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Iterator, Mapping

@@ -8,8 +8,6 @@ the live topic still has 90 of its 100 records, the row has ``in_live_log`` 90 a
 The column ``answer`` has the resulting advice on deletion, and ``reason`` explains it.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import Counter
@@ -56,7 +54,7 @@ def _orphan_row(
     row = {"topic": folder, "disk_bytes": _disk_bytes(evidence, folder)}
     try:
         comparison = compare_orphan(evidence, plan, folder, copy)
-    except (Failure, OSError):
+    except Failure, OSError:
         reason = "A file changed, or could not be read. Stop the broker, and build again."
         return {**row, "answer": "unknown", "reason": reason}
     sentences = [comparison.reason, comparison.unshared_offsets_text]

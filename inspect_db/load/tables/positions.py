@@ -10,8 +10,6 @@ The input is the result of replaying ``__consumer_offsets``. It can be wrong in 
 ``plan.after`` is the state afterwards, or ``None`` if the broker refuses to start.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

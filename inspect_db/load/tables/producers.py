@@ -6,8 +6,6 @@ A *run* is a range of consecutive sequences of one producer and epoch. The ``eff
 producer is the one after startup. ``gaps_allowed`` marks a compacted segment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np

@@ -14,8 +14,6 @@ compacted log can have a run for each record. So the runs are merged repeatedly 
 and memory use is proportional to the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

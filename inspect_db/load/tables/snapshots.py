@@ -17,8 +17,6 @@ offset. So a view finds any offset with one ``substr``::
 ``content`` is a digest of a snapshot, by which two snapshots of one revision are compared.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, repeat

@@ -11,8 +11,6 @@ the log has 3 of its records, all get 1. If the log has none, all get 0. Otherwi
 during the commit, they get ``_IN_DOUBT``, and ``finish`` looks up each one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus import layout

@@ -13,8 +13,6 @@ For example, a segment has grown by records of the transactional ID ``pay`` with
 onwards, and uses ``covers`` to select the data from which it writes them again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import ItemsView, Iterable, Sequence
 from typing import Any

@@ -7,8 +7,6 @@ large log, ``build.inventory`` has ``null`` instead of the list, and the list is
 from the stored scans.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -19,8 +19,6 @@ with NumPy, and :func:`_other_rows` handles the rest one by one.
 Source: docs/spec/journal.md, section 5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ Frames that follow a damaged part of the journal are also used, although no brok
 Source: docs/spec/journal.md, section 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple

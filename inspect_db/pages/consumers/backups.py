@@ -4,8 +4,6 @@ A record from a backup has a negative ``file_id``, and no page of its own. Only 
 schema 13 can have *unconfirmed* ones, which a restore may have undone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Final

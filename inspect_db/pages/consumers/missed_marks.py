@@ -6,8 +6,6 @@ recovery may bring damaged ones back, and the other reasons have marks of their 
 The caller must check that the user may view ``missed_records.TABLES``.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from inspect_db.db.record_reader import SqlConnection

@@ -10,8 +10,6 @@ page shows only the *notable* ones.
 new log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import islice

@@ -8,8 +8,6 @@ recent pause of the offset. In a store that is less than a minute old, a quarter
 the 15 seconds. The lists already mark a silent group when its wait exceeds one such pause.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cursus.console.terminal import format_duration

@@ -1,7 +1,5 @@
 """Create the JSON document for the page that compares a database with that of a backup."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import groupby
 

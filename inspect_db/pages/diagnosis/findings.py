@@ -8,8 +8,6 @@ directory, and lacks a table that the query reads. The key ``places`` lists exam
 path and position.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cursus.replay.verdict_text import STEP_TITLES

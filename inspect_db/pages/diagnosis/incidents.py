@@ -9,8 +9,6 @@ position, or else to that file. Such a link target has the key ``place``. Databa
 have only the sentence, which is searched for the path, position or message of each finding.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ its tables have no data. ``coverage_of`` lists the usable tables, or returns ``N
 usable. ``read_if_available`` turns a section that needs another table into null.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final

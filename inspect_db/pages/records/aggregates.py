@@ -7,8 +7,6 @@ an aggregate at one version. :mod:`inspect_db.datasette.views` calls these funct
 stored name to text.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tell the pages which records do not match their checksums, from the table ``findings``."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

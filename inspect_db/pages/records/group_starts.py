@@ -4,8 +4,6 @@ A group that begins with ``start="latest"`` commits the log end at once. A group
 whole log at once leaves the same commit, so the files can rule such a start out, but not prove it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection

@@ -6,8 +6,6 @@ The bytes come from the log directory, and only if they still match the database
 ``reader`` reads the log directory. A *frame* is a record with its 4-byte length prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

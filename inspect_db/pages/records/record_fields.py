@@ -9,8 +9,6 @@ magic.
 rest) before the other fields. ``A.fields`` names its fields after the partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

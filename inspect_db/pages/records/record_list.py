@@ -16,8 +16,6 @@ The page also shows where offsets are lost. The table ``damage`` lists these ran
 ``read_if_available`` returns ``None`` if the database was built without that table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -13,8 +13,6 @@ A database that was built from only a part of a log directory lacks some tables.
 ``read_if_available`` returns ``None`` if a query reads one of them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ are *verified* if they match a digest from the build. A record's ``generation`` 
 version. ``read_if_available`` returns ``None`` if the database lacks a table that the query reads.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -9,8 +9,6 @@ by ``item``, its index in the frame. A decoded frame (``envelope``) has either t
 transaction, or a ``delta`` to the previous state.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import Final
 

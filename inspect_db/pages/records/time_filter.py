@@ -4,8 +4,6 @@ The column ``appended_at`` is too slow for a filter, so the span becomes byte ra
 A segment can have several of them, because a clock can go back, and records can lack a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Final

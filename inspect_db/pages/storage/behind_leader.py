@@ -8,8 +8,6 @@ look like an outage. So a value can be too low, but never too high. To keep the 
 the sample in which the lead has advanced most are searched for a pause.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

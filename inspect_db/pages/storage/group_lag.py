@@ -5,8 +5,6 @@ interpolated. The seconds are evenly spaced, plus those at which the longest pau
 and end, so that an outage has its full height.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final

@@ -13,8 +13,6 @@ A *partial* database was built from less than a whole log directory, for example
 There, ``read_if_available`` returns ``None`` for a query that reads a missing table.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ it have consecutive offsets. Otherwise, the records between them are gone or hav
 clock went back. That takes two seeks in an index, however many records there are.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence

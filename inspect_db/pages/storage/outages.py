@@ -6,8 +6,6 @@ waited in its middle, because a group that has read everything has no reason to 
 time that a restore has undone is no part of a pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice, pairwise
 from typing import Final, NamedTuple

@@ -11,8 +11,6 @@ query ``topic_history`` infers such events, and returns two kinds of row::
 group's last committed offsets.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection

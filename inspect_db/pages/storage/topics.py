@@ -13,8 +13,6 @@ markers. ``blocking`` lists the transactions at which read-committed consumers w
 offset before it, and ``seam`` says how it follows that offset (such as ``contiguous`` or ``gap``).
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Read the restores that a chart marks, and keep their spans from counting as pauses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

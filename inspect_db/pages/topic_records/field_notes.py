@@ -4,8 +4,6 @@ The evidence is the sample of the summary, because a second search would double 
 So a note speaks of all records only if the sample has all of them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

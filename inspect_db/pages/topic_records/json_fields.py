@@ -8,8 +8,6 @@ SQL: ``NaN`` is not JSON, a string may have bytes that are not UTF-8, and the fi
 with the same name counts.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter, defaultdict
@@ -87,7 +85,7 @@ def count_types(payloads: Iterable[bytes]) -> dict[FieldPath, Counter[str]]:
     for payload in payloads:
         try:
             value = _DECODER.decode(from_name(payload))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         counts[()][_TYPES[type(value)]] += 1
         objects: list[tuple[FieldPath, dict[str, object]]] = (
@@ -118,7 +116,7 @@ def read_fields(payload: bytes, paths: Collection[FieldPath]) -> dict[FieldPath,
     """Those of these fields that the payload has."""
     try:
         _DECODER.decode(from_name(payload))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
     @cache

@@ -6,8 +6,6 @@ of the first record that this page has not dealt with, so the next page neither 
 one.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

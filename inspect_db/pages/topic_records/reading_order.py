@@ -6,8 +6,6 @@ stretch of each. Either order depends only on the database and the time span, so
 record is enough to continue a list, however many partitions it has.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, groupby

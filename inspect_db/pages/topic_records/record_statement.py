@@ -10,8 +10,6 @@ Datasette's button "Format SQL" breaks blob literals and strings with a backslas
 has these only for unusual values. ``static/labels.js`` then hides the button.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from textwrap import indent

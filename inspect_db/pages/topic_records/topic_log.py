@@ -7,8 +7,6 @@ The view ``committed_records`` decides which records consumers receive. Each sta
 first reads all transactions, so one statement covers many ranges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -5,8 +5,6 @@ records that are spread evenly over its segments. Payloads cost more than rows, 
 sampled even where all rows are counted.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from itertools import accumulate, groupby

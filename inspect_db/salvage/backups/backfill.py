@@ -17,8 +17,6 @@ No records are copied here. A ``Log`` has a NumPy array of *extents*, byte range
 records have consecutive offsets. Filling adds extents that point into the backup's files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -23,8 +23,6 @@ decides, the operator can confirm that the topic is the same.
 ``(topic, partition number)``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property

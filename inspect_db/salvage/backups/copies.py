@@ -5,8 +5,6 @@ log rotation tool has renamed or a broker has rescued, and a topic directory tha
 copied under another name.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -13,8 +13,6 @@ removes the active one. A backup that has not kept the times of its files looks 
 Source: docs/spec/segments.md, section 12.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from operator import attrgetter

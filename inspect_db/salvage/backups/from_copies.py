@@ -12,8 +12,6 @@ the topic was ``truncated`` since, or it has another *history*: its records diff
 (``other``) or from some offset on (``diverged``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cmp_to_key, partial

@@ -7,8 +7,6 @@ truncation. The operator may still want that data, so each leftover becomes a se
     BACKUP has 120 records of "orders", from before a truncation
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal

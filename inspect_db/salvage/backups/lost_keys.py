@@ -13,8 +13,6 @@ module searches the rest for later values. ``scrub`` then decides whether to res
 Source: docs/spec/segments.md, section 13.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 

@@ -10,8 +10,6 @@ A backup from after the accident confirms neither, because its records fail the 
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby

@@ -18,8 +18,6 @@ directory. Each ``Comparison`` relates them to one backup: a topic is the ``same
 ``diverged`` after a common beginning, or is an ``other`` log from its first record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

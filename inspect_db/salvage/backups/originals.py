@@ -7,8 +7,6 @@ backup, and one that does not is never taken. Where the directory has no checksu
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ The same goes for segments that were renamed or compressed, because a broker sta
 ``list_filled`` returns the ranges of a partition's offsets that come from backups or the journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby

@@ -4,8 +4,6 @@ The salvage and the bootstrap plan compare them with the policies that a restore
 warn if a topic would admit more clients or lose its compaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -36,8 +36,6 @@ This module only decides. ``backfill`` applies the decisions to the *salvage*, w
 of all readable records from which a new broker is filled.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -321,7 +319,7 @@ def _rate_structure(value: bytes) -> int:
         return 0
     try:
         return 1 + isinstance(json.loads(text), dict | list)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 1
 
 

@@ -21,8 +21,6 @@ decodes only the remaining ones, a chunk at a time, so memory grows only with th
 compacted log. The module ``scrub`` later decides which side of a change is right.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Collection, Generator, Iterable, Iterator, Sequence

@@ -21,8 +21,6 @@ All of these must hold. Otherwise the old backup is used and reported like any o
   backup's last records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
 from typing import Final

@@ -9,8 +9,6 @@ one commit at a time, all partitions also have their commits in the same order::
 Here c:2 and a:5 can have had records in the lost range. c:3 cannot, because it follows a:6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

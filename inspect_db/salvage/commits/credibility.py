@@ -12,8 +12,6 @@ So a part is *proven* only if these questions have a positive answer:
 A part that fails one of them is *doubtful*, unless the files explain it.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 Credibility = Literal["proven", "doubtful", "earlier_life", "abandoned"]

@@ -1,7 +1,5 @@
 """Survey the transactions of a damaged directory, and fill its logs from the journal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress

@@ -14,8 +14,6 @@ number is also unknown if more is accounted for than a range can hold: after a k
 a gap only up to a checkpoint that lags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 This module decides nothing. ``credibility`` weighs its clues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Find the ranges of offsets in which a log may have lost records of transactions."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import Final, NamedTuple

@@ -13,8 +13,6 @@ A commit precedes another if it has the same ID and a lower epoch, or if it was 
 other was decided.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate

@@ -5,8 +5,6 @@ So any one marker proves the commit, and so does a frame of the journal. It does
 the log still shows the loss, or a broker has given the marker's offset to a new record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from cursus.replay.changes.storage_state import PartitionKey

@@ -14,8 +14,6 @@ proven part goes back into the log only in these cases::
   unless the logs show that the broker interleaved commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter

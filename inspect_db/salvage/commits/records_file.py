@@ -4,8 +4,6 @@ The report gives only IDs, epochs and old offsets, which a recovery does not kee
 the keys and values to tell which orders or transfers are meant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final

@@ -4,8 +4,6 @@ Records fill a range if they have as many offsets. If the range is inside a file
 have as many bytes, and agree with the bytes that are left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Final

@@ -9,8 +9,6 @@ Damage leaves runs that lack their marker, their first sequences, or all their r
     run        └─ regular ──┘  └┘           └────────┘
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 

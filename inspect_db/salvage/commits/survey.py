@@ -4,8 +4,6 @@ A directory can have millions of transactions, so a survey keeps them in arrays.
 its *number*, which holds its ID and its epoch (``runs.TransactionNumbers``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

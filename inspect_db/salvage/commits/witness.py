@@ -10,8 +10,6 @@ So does a journal whose first commits a recovery has already restored, even if a
 others since. A single differing record may be damage, so it neither rejects nor excuses a journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cursus.replay.plan import Plan

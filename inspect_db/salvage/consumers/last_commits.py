@@ -17,8 +17,6 @@ Groups have epochs of their own: a ``GroupEpoch`` is the life of a group from on
 its deletion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -23,8 +23,6 @@ that has lost two records. These must be the revisions 3 and 4, so no group's la
 Source: docs/spec/consumer-metadata.md, sections 1 and 5; docs/spec/journal.md, section 3.1.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

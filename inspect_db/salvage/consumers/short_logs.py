@@ -9,8 +9,6 @@ three other signs remain:
 * records of a finished transaction that the journal has and the log lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 

@@ -6,8 +6,6 @@ somebody has probably restored it from a backup, so all its partitions are affec
 or the files were copied from a running broker, any log may be stale without a sign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

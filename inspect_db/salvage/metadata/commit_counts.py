@@ -4,8 +4,6 @@ The verdict and ``short_logs`` compare these counts with the logs. Compaction re
 of the journal, so a commit that is not here may still have happened.
 """
 
-from __future__ import annotations
-
 import os
 
 from cursus.replay.changes.storage_state import PartitionKey

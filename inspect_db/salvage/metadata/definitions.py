@@ -12,8 +12,6 @@ existed. The offsets of :func:`list_last_commits` are only for the operator's re
 release is one of the upstream broker whose formats are newer than ours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import fields, replace

@@ -8,8 +8,6 @@ further records. The salvage then reports that it is incomplete.
 Source: docs/spec/later-generations.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -17,8 +17,6 @@ Later releases of the upstream broker call the decided state ``prepare_commit``.
 Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress

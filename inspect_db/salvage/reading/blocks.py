@@ -11,8 +11,6 @@ commit or abort record of a transaction. A column's ``factorize()`` groups equal
 a]`` gives the distinct values ``[a, b]`` and the indexes ``[0, 1, 0]``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from itertools import repeat

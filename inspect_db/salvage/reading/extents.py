@@ -8,8 +8,6 @@ An *extent* is a part of a segment that holds nothing but the records with the o
 the extent can be any. A record with a flaw is always an extent of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

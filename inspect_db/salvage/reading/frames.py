@@ -23,8 +23,6 @@ their files by a counter, ``ref.number``, instead of a base offset.
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 39.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress

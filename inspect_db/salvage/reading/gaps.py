@@ -13,8 +13,6 @@ The reason tells the user whether records were lost. It depends on where the off
 Source: docs/spec/segments.md, sections 12 and 13.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Present records from the transaction journal as a segment, so that they can fill a ``Log``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 

@@ -16,8 +16,6 @@ all records.
 found in them. A *deleted* segment is one that retention has renamed but not yet removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import compress, repeat

@@ -16,8 +16,6 @@ its figures no upper bound.
 Source: docs/spec/README.md, decision 98.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from cursus.formats.recovery.salvage_report import Salvaged

@@ -4,8 +4,6 @@ A changed field causes further findings: with another epoch, a record makes the 
 old. Only a second check tells these from the findings that have a cause of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -14,8 +14,6 @@ each version, so the copy of version 5 would otherwise hide the newer event.
 Most records conflict with nothing. They are read as columns, to find the few that must be compared.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ A log that has lost its end shows no gap either. :func:`list_known_ends` finds t
 still show how long it was.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ cannot be mistaken for a complete one. The directory has a marker file until its
 because a run can also stop between two files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ are those beyond the end of the file.
 Source: docs/spec/segments.md, section 24.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path

@@ -5,8 +5,6 @@ needs only two pipes: no shared memory, no semaphore and no thread. If no worker
 started, the parent does the work.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ expected values assume.
 and runs cases.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import ExitStack

@@ -15,8 +15,6 @@ A database that was built from only a part of a log directory lacks some tables.
 first ask ``coverage_of``, which lists the available ones, or returns ``None`` if all are.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -13,8 +13,6 @@ finding has a code, a path, and its ``effect`` on a broker's startup, such as ``
 start). ``schema`` selects one of several attached databases.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ module. The checks themselves name no query.
 A page that shows the rows of a query calls :func:`notes_on_missing_rows`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ a column was probably meant. SQLite then says whether there is one: the statemen
 the name in backticks, which never make a text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches

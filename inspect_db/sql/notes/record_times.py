@@ -1,7 +1,5 @@
 """Find the records that have no time of their append, and write the note about them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import pairwise

@@ -4,8 +4,6 @@ Nothing here asks which query has run. The registry in ``query_checks`` says whi
 note, and in which order. ``values`` are the values of that query's parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Final

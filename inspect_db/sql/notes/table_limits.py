@@ -14,8 +14,6 @@ A query that describes the files as they are, such as ``space``, has no limit al
 have. ``tests/inspector/sql/test_one_rule.py`` lists every such difference with its reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
@@ -200,7 +198,7 @@ def _format_next_second(stored_time: SqlValue) -> str | None:
     """Round a time up, so that the note stays true. A user can paste the result as a parameter."""
     try:
         time = datetime.fromisoformat(str(stored_time)[:19]) + timedelta(seconds=1)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return f"{time.isoformat()}Z"
 

@@ -1,7 +1,5 @@
 """The coordinator's time-outs and limits."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Finished transactions leave their records in the journal, and every rewrite finds them there."""
 
-from __future__ import annotations
-
 import gc
 import json
 import struct

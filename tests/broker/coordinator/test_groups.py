@@ -1,7 +1,5 @@
 """Golden write paths of ``__consumer_offsets``, on real files, and what may go wrong there."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

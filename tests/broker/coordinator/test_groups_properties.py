@@ -1,7 +1,5 @@
 """Whatever is asked of consumer groups and however appends fail, every later start accepts it."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import nullcontext
 from random import Random

@@ -1,7 +1,5 @@
 """Commits that are decided: carried out after any crash, or refused by plan and start alike."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress

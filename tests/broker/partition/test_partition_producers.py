@@ -1,7 +1,5 @@
 """Producers of a partition: what is accepted, what is on the disk, and what it costs."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Producers that fall silent in a running store."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

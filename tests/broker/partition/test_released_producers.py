@@ -1,7 +1,5 @@
 """Compaction releases the last record of a forgotten producer, and a restart keeps it forgotten."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import pytest

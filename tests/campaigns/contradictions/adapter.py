@@ -4,8 +4,6 @@ When a name in the product changes, only this module has to follow.
 Directories are kept in memory (``campaigns.crash.memory``), where a start runs the same code.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Mapping

@@ -10,8 +10,6 @@
 One seed is one directory, on any machine and with any number of processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

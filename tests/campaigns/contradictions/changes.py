@@ -12,8 +12,6 @@ its last state is on the disk, so changes are followed from the last one backwar
 what a change keeps is what the one before it must have left.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ codec cannot affect both sides of a comparison. The decoders only need to read w
 wrote. They stop at the first incomplete frame, and never raise an error.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

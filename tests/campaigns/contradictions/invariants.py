@@ -14,8 +14,6 @@ it, and shrinks it if it fails.
 7. *explained*: what changed on the disk is what the actions said (``changes``).
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A mutant patches one function for the duration of a test. Only this module names
 functions. If one of them no longer exists, its test fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ its limit. Each one returns a description of its change, or ``None`` if it does 
 result still consists of files that some broker could have written, but they do not belong together.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ simple cases: intact logs of live topics that begin at offset 0 and were never c
 loss that it yields is certain, but it can miss losses.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -33,7 +31,7 @@ class Directory:
         """Declared topics that a start does not empty; the internal one left out."""
         try:
             declared = json.loads(self.files.get(MANIFEST) or b"")["topics"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return {}
         return {
             topic["name"]: topic

@@ -5,8 +5,6 @@ decision of docs/spec/README.md, and yields the code of the refusal and a reason
 only simple cases are considered, so an empty result does not mean that a broker can start.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -68,7 +66,7 @@ def times(found: Directory) -> Iterator[tuple[str, str]]:
     for name, state in found.transactions.items():
         try:
             datetime.fromisoformat(state["updated_at"]).astimezone(UTC)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             yield "txn_timestamps_invalid", f"{name} has the time {state['updated_at']}"
 
 

@@ -5,8 +5,6 @@ files agree. Each part has its own random generator. Omitting one part to shrink
 does not change the others.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Neither planner nor engine is imported here: the verdict is the JSON that
 ``inspect-db verdict`` prints, and the rest is what stands on the disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -4,8 +4,6 @@ A failure prints the seed and the smallest directory that still violates the sam
 It also prints the command that repeats the seed.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 

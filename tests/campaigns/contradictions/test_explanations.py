@@ -1,7 +1,5 @@
 """The incident analysis and the salvage must handle every inconsistent directory."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The invariants must detect every mutant, which is an engine with a deliberate bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from campaigns.contradictions import invariants, mutants

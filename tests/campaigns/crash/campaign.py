@@ -18,8 +18,6 @@ The campaign continues after a violation. It ends with the command that repeats 
 and then has the exit status 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing
@@ -30,7 +28,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
-from typing import TypeVar
 
 from campaigns.crash.faults import FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
@@ -40,7 +37,6 @@ from campaigns.crash.recording import Recording, Workload, record
 from campaigns.crash.restarts import SEQUENCES, RestartExamination
 from campaigns.crash.workloads import WORKLOADS
 
-T = TypeVar("T")
 POWER_CUT, DISK_ERROR = "power-cut", "disk-error"
 #: Starts of one task that are crashed into themselves: at most so many, and one in so many states.
 NESTED, STATES_PER_NESTED = 40, 50
@@ -105,7 +101,7 @@ class _Counting(Examination):
             super()._examine(state, nested=nested)
 
 
-def _draw_sample(items: Sequence[T], size: int | None, seed: int) -> Sequence[T]:
+def _draw_sample[T](items: Sequence[T], size: int | None, seed: int) -> Sequence[T]:
     return items if size is None or size >= len(items) else random.Random(seed).sample(items, size)
 
 

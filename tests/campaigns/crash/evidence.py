@@ -7,8 +7,6 @@ it is read. ``test_memory_file_system.py`` compares the plan over a tree in
 memory with the plan over the same tree on disk.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Sequence

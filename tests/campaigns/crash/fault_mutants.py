@@ -4,8 +4,6 @@ A mutant is an engine with one deliberate bug (see ``mutants.py``). These behave
 disk operation fails, so crash states alone cannot reveal them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any, Final

@@ -23,8 +23,6 @@ acknowledged and may be lost (a durability warning, docs/spec/manifest.md, secti
 next complete save.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

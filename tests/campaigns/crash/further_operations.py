@@ -5,8 +5,6 @@ follows, a revision that is assigned twice, or a name that is already taken. Suc
 when work continues, or at the next startup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -24,8 +24,6 @@ the operation that was under way, for every moment at which a crash leaves this
 state. Invariant 6 is tried on a part of the states.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ The engine may order its work as it likes. The specification fixes the bytes tha
 an orderly shutdown, so the list must stay the same. It omits the checksum files.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from pathlib import Path

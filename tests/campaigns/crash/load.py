@@ -13,8 +13,6 @@ in proportion. With ``appending`` records and offsets are written, and nothing i
 away. Upkeep that fails is a failure of the load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -11,8 +11,6 @@ compares the trees, so that nothing proven here is proven about a file system
 that does not exist.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -38,8 +38,6 @@ Limits, and why they are there:
   of directories are not modelled.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ method during the test. The same mutant records the workload and starts on its c
 broker with this bug would.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

@@ -9,8 +9,6 @@ promises. ``refuses`` names the codes of docs/spec/README.md, decision 34 that a
 operation may cause, and no others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The generator tracks the expected state (``world.World``), so that each operatio
 operations before it.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

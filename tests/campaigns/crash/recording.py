@@ -4,8 +4,6 @@ A :class:`Recording` has the trace of every durable effect, and for each operati
 the worlds that a crash inside it may leave (``operations.py``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

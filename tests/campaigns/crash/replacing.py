@@ -4,8 +4,6 @@ The command runs on real files. Each of its operations is repeated on a file sys
 trace gives the states that a power cut could leave.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

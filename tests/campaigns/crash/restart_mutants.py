@@ -4,8 +4,6 @@ A mutant is an engine with one deliberate bug (see ``mutants.py``). These lose d
 restart comes before the power cut.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from campaigns.crash.fault_mutants import _nothing, _patch_methods

@@ -14,8 +14,6 @@ Whatever was read or acknowledged must be there, and an idempotent retry must be
 The operator follows the engine's advice: if it asks for a reboot, that comes before the start.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterable

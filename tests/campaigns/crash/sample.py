@@ -15,8 +15,6 @@ losses. ``make test-slow`` takes up to three late losses of a kind if the engine
 acknowledged, renamed or removed something.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections import defaultdict

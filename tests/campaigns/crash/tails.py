@@ -5,8 +5,6 @@ itself. No other file can prove a tail that a crash has left, with one exception
 commit offsets past the end of a log, as any client can. Only these offsets come from the ``plan``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

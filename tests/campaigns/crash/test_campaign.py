@@ -1,7 +1,5 @@
 """How the command of the crash campaign divides its work, and reports failures."""
 
-from __future__ import annotations
-
 from collections import Counter
 from multiprocessing.pool import ThreadPool
 

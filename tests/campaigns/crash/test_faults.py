@@ -1,7 +1,5 @@
 """Inject disk errors into every workload. This is a sample; ``make crash FAULTS=8`` runs all."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Check the invariants on a sample of each workload's crash states. ``make crash`` checks all."""
 
-from __future__ import annotations
-
 import pytest
 
 from campaigns.crash.harness import Examination, Report, list_times

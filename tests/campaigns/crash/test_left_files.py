@@ -8,8 +8,6 @@ Most of the list is that of the engine of threads and locks. Two differences are
   file went on to name the old end.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

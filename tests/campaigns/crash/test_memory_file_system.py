@@ -1,7 +1,5 @@
 """The in-memory file system against the real one: same operations, same trees, same errors."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Test the crash model on traces that are small enough to list every possible state."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

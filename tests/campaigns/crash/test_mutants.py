@@ -1,7 +1,5 @@
 """The sample of ``make test-slow`` must detect every mutant, an engine with a deliberate bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from campaigns.crash.harness import Examination, Report

@@ -1,7 +1,5 @@
 """A sample of the restarts before a power cut (``restarts.py``). ``make crash`` runs many more."""
 
-from __future__ import annotations
-
 import pytest
 
 from campaigns.crash.restart_mutants import RESTART_MUTANTS

@@ -10,8 +10,6 @@ superseded records to drop, a journal reaches its threshold, a commit is cut off
 between its decision and its last frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ Records that compaction may take (a later record of the same key is there) are
 *optional*: they may be gone, and nothing else may be.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

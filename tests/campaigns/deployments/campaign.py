@@ -21,8 +21,6 @@ setup without a backlog also runs with that release. The longest pause may be 1.
 one, plus a second. The restart is compared apart, because its downtime would hide the other pauses.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import logging

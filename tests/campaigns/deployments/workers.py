@@ -1,7 +1,5 @@
 """Turn the two workers of ``docs/client.md`` into programs that keep a ledger."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -130,7 +130,7 @@ class Operator:
         copies = "".join(f" --fill-from '{path.name}'" for path in self.backups)
         return f"logs --config cursus.json{copies}"
 
-    def recovery(self, command, screen) -> "Recovery":
+    def recovery(self, command, screen) -> Recovery:
         """The result of a command that has recovered a directory, and printed ``screen``."""
         words = shlex.split(command)
         new_dir = self.work / words[words.index("-o") + 1]
@@ -196,7 +196,7 @@ class Operator:
         finally:
             self.run("systemctl stop cursus")
 
-    def accept(self, offers) -> "Gains":
+    def accept(self, offers) -> Gains:
         """Run the offered commands, after the recovery steps."""
         before = set(self.work.glob("*/salvage.json"))
         try:

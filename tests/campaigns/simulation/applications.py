@@ -16,8 +16,6 @@ What the client said is compared with the log at the end::
     every call       has ended within its deadline
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict
@@ -239,7 +237,7 @@ class Applications:
             try:
                 async with consumer:
                     await self._read(consumer, self.rng.choice([10, 100, 10**6]))
-            except (NotAccepted, OutcomeUnknown):
+            except NotAccepted, OutcomeUnknown:
                 self.counts["gave up"] += 1  # the broker was away for most of the deadline
         await client.close()
 

@@ -11,8 +11,6 @@ deleted. The copy is slow, so that all of this also happens between its cut and 
 *topics*     its topics are those of one moment during the cut
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

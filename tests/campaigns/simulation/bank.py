@@ -9,8 +9,6 @@ on. After every start, an audit runs before the applications can connect again. 
 the built database must reach the same results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -11,8 +11,6 @@ The bank simulation and the tests with real processes check these invariants:
 *sql*        the database has the same balances, offsets and histories
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter, defaultdict
 from contextlib import closing

@@ -13,8 +13,6 @@ The same code runs in the simulation and in real processes::
     python -m campaigns.simulation.bank_clients ADDRESS SEED WORKER  prints its notes as JSON lines
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -3,8 +3,6 @@
 Each comes with a seed of the bank simulation that detects it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -9,8 +9,6 @@ Besides the invariants of ``ledger`` and ``run``, these must hold:
 *free*      when all clients have left, the broker holds no stream and no memory for them
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from campaigns.simulation.clients import Clients

@@ -13,8 +13,6 @@ often each request, accident and refused start occurred, and the command that re
 seed. The exit code is 0 if no invariant was violated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import logging

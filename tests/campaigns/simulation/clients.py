@@ -5,13 +5,11 @@ records it in the ledger (``ledger.py``). After an error the outcome may be unkn
 request has changed nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from campaigns.crash.workloads import state_of
 from campaigns.simulation.ledger import (
@@ -27,8 +25,6 @@ from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError, UnwritableError, WriteRefusedError
-
-T = TypeVar("T")
 
 #: Virtual seconds after which a request counts as forgotten.
 PATIENCE = 60.0
@@ -95,7 +91,7 @@ class Clients:
         """Shut the storage down cleanly."""
         await runtime.close()
 
-    async def ask(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+    async def ask[T](self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of one request, or raise :class:`Refused` or :class:`Unknown`."""
         self.counts[name] += 1
         self.history.append(name)

@@ -11,8 +11,6 @@ and lose responses. These invariants must hold:
             one partition at once
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

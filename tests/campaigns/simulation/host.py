@@ -10,8 +10,6 @@ When the power is gone, so are the loop and the disk: what still runs of the old
 (``finally`` blocks of dead coroutines) can touch nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -10,8 +10,6 @@ was sent, and one from before a deletion proves that old data came back. The led
 the clients alone: no expected value comes from the engine.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

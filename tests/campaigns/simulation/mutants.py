@@ -4,8 +4,6 @@ A mutant is a deliberate bug, made by patching a method for the duration of a te
 breaks one rule of ordering or durability, and an invariant must detect it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

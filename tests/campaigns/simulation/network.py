@@ -5,8 +5,6 @@ it: it pauses the broker when the client does not read, and drops what a broken 
 still held.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

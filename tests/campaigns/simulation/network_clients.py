@@ -5,8 +5,6 @@ a member that joins under its bare name, a fetch without limits. The others keep
 connection, wait for records, and read streams. Their responses go into the ledger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random
@@ -300,7 +298,7 @@ class NetworkClients(Clients):
                 for _ in range(self.rng.choice([1, 1, 2])):  # twice: the second is a repetition
                     caller.send(Command.PUBLISH, batch)
                 offset = json.loads(await caller.reply("PUBLISH"))["last_offset"]
-            except (Refused, Unknown):
+            except Refused, Unknown:
                 continue
             finally:
                 caller.close()

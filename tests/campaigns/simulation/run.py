@@ -14,8 +14,6 @@ against what it recovers. Besides the four invariants of ``ledger``, these must 
             remedy works
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -4,8 +4,6 @@ A mutant is a deliberate bug, made by patching a function for the duration of a 
 breaks one guarantee to clients, and the simulation must detect it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Check that the real client reports true outcomes while connections and the broker fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

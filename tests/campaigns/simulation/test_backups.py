@@ -3,8 +3,6 @@
 ``make simulate`` runs more seeds.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Run the bank simulation on a few seeds and on its mutants. ``make simulate BANK=1`` runs more."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

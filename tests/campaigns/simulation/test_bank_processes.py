@@ -1,7 +1,5 @@
 """The bank with real processes: ``kill -9`` hits the broker, the applications, or all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

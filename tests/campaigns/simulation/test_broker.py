@@ -1,7 +1,5 @@
 """Run the simulation of the whole broker on a few seeds, and on the mutants of the server."""
 
-from __future__ import annotations
-
 import pytest
 
 from campaigns.simulation.broker import simulate_broker

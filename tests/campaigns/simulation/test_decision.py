@@ -4,8 +4,6 @@ This needs its own test, because only one random seed in 500 loses power between
 journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, ClassVar

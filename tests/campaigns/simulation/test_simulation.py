@@ -1,7 +1,5 @@
 """Run the engine simulation on fixed seeds and on its mutants. ``make simulate`` runs more."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,14 +1,11 @@
 """Run the workers of the bank as processes, against a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from support.broker_process import BrokerProcess
 
@@ -17,7 +14,6 @@ from campaigns.simulation.bank_audit import (
 )
 from cursus.client import Client
 
-T = TypeVar("T")
 SETTINGS = {
     "consumer_session_timeout_ms": 1000,
     "consumer_heartbeat_check_ms": 200,
@@ -63,7 +59,7 @@ class Worker:
                 self._book.note(*json.loads(line))
 
 
-def ask(broker: BrokerProcess, work: Callable[[Client], Awaitable[T]]) -> T:
+def ask[T](broker: BrokerProcess, work: Callable[[Client], Awaitable[T]]) -> T:
     async def main() -> T:
         async with Client(broker.address) as client:
             return await work(client)

@@ -13,8 +13,6 @@ The broker's own timers do all maintenance. These invariants must hold on every 
 ``Year.sizes`` has the numbers that must stop growing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

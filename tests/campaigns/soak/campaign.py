@@ -8,8 +8,6 @@ hide a leak, so the rest is a steady phase, in which memory, descriptors and thr
 A last ``kill -9`` ends it. After every restart, all records that retention has kept are read again.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -11,8 +11,6 @@ Answers on different connections can overtake each other. So an answer is compar
 known when its request was sent, which the caller gets from :meth:`Ledger.known`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections import defaultdict

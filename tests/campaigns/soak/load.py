@@ -11,8 +11,6 @@ Every application pauses between its steps and never catches up, so the load has
 The client hides a restart from producers and consumers, so any error of theirs fails the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -3,8 +3,6 @@
 python mutants.py FAULT serve
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -4,8 +4,6 @@ They use blocking sockets in threads. Their responses are checked on the event l
 ledger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import re

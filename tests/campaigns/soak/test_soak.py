@@ -5,8 +5,6 @@ The seed only makes the load repeatable; it does not select a scenario.
 These tests do not check time or memory. ``make soak`` runs the full length.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

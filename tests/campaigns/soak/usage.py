@@ -3,8 +3,6 @@
 This works only on Linux.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Records that the broker pushes: a recorded session judges the bytes, a real broker the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``until="end"``: the log as it was at the start, also where its last entries are not shown."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A connection that fails names its cause, the host and the port, in one line."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import socket

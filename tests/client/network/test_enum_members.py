@@ -1,7 +1,5 @@
 """Members of ``class Kind(str, Enum)`` are their values, unless data has their old names."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 import pytest

@@ -1,7 +1,5 @@
 """How often the client asks a broker that is down, and how much it says about that."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from random import Random

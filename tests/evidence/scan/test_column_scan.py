@@ -5,8 +5,6 @@ same findings, positions and values, the same records in the same order. Windows
 and batches are made so small that every boundary is met, and indexes lie.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import shutil

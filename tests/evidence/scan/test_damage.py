@@ -1,7 +1,5 @@
 """The cause of damage is named where the bytes prove it, and only there."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

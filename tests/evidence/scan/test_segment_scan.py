@@ -1,7 +1,5 @@
 """The scan of one segment and the check of a partition, on logs made for the purpose."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 import time

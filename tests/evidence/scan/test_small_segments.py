@@ -5,8 +5,6 @@ a single log is damaged elsewhere, are scanned both ways: with what comes next
 told beforehand, and record by record.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

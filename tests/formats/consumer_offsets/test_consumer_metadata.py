@@ -1,7 +1,5 @@
 """Golden vectors of the records in ``__consumer_offsets``."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """The fast reader of consumer records gives the same value or error as the strict reader."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """Strict reading and byte-exact writing of JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

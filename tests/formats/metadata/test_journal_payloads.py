@@ -1,7 +1,5 @@
 """The fast reader of journal payloads agrees with the strict reader, and packing loses nothing."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Golden vectors of the topic manifest: reading, normalising, saving, patching."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

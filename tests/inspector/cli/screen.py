@@ -1,7 +1,5 @@
 """What a command shows on a terminal of a given width, without starting a process."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import redirect_stderr, redirect_stdout

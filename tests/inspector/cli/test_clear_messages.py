@@ -1,7 +1,5 @@
 """What cannot be answered is an error with a clear message, never an empty answer."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -1,7 +1,5 @@
 """The commands of ``inspect-db`` as a whole: their help comes at once and shows an example."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

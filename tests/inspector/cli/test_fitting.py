@@ -1,7 +1,5 @@
 """What commands print fits a terminal of 80 columns, and is whole in a pipe."""
 
-from __future__ import annotations
-
 import io
 import re
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """What stands on a terminal: the progress of a build, and the SQL shell with its completion."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

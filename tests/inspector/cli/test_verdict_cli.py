@@ -1,7 +1,5 @@
 """``inspect-db`` from outside: shapes, 80 columns, exit codes, bad input, hostile names."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

@@ -1,7 +1,5 @@
 """Tables and named queries of our databases in Datasette, and databases of other programs."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A client that means harm: nothing outside is read, nothing is written, all is shown safely."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

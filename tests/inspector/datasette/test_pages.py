@@ -5,8 +5,6 @@ verdict of ``case.json``), from the files themselves, or from the startup check 
 never from the database that the pages show.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

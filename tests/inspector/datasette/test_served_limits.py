@@ -1,7 +1,5 @@
 """What one client may cost the others: bytes, threads, and queries that nobody waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import csv

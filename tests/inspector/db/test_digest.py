@@ -1,7 +1,5 @@
 """The digest of a database is that of its evidence, and of nothing else."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A record is read from the log directory only if it is unchanged since the build."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

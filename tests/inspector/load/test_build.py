@@ -1,7 +1,5 @@
 """Building a database: equality of content, faults on the way, memory and size."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

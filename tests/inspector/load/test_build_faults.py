@@ -1,7 +1,5 @@
 """A build that something goes wrong with: one clear outcome, and the old database intact."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

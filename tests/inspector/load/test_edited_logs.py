@@ -1,7 +1,5 @@
 """A log that is edited in place while it is read: a later update says what a full build says."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The database against the ground truth of captures, and against the directory itself."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The tables that grow with every transaction: their rows, and which of them an update writes."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from contextlib import closing

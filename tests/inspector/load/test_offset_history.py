@@ -1,7 +1,5 @@
 """Runs of snapshots give the same answers as single snapshots, in replay and database."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A database is an ordinary SQLite file: Python's own sqlite3 and apsw read all of it alike."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Twelve checks in SQL and the replay's dispositions: the same answer, both ways."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An updated database says what a full build says, whatever happened in between."""
 
-from __future__ import annotations
-
 import dataclasses
 import fcntl
 import os

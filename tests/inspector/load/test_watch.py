@@ -1,7 +1,5 @@
 """A database that follows a directory that really changes, by the real command."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

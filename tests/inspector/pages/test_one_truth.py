@@ -5,8 +5,6 @@ fixtures/questions. It is compared with the sentences of the verdict, its JSON, 
 and the page of the partition, for every capture, case and fixture.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter, defaultdict

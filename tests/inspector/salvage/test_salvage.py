@@ -1,7 +1,5 @@
 """Every record that can be read is saved, and every other offset is accounted for."""
 
-from __future__ import annotations
-
 import errno
 import glob
 import json

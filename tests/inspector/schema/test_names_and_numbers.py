@@ -1,7 +1,5 @@
 """Names and numbers from outside: what a file system or a client may have put there."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -167,7 +167,7 @@ def measure(connection, sql, values=(), limit=MAX_STEPS):
     connection.set_progress_handler(count_steps, 100)
     try:
         rows = sum(1 for _ in connection.execute(sql, values))
-    except (apsw.Error, sqlite3.Error):
+    except apsw.Error, sqlite3.Error:
         if steps <= limit:
             raise
     return steps, rows

@@ -5,8 +5,6 @@ facts, faults and findings of ``case.json``), from the payloads of the records
 themselves, or from a fault that is made here; never from running the query.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """No named query reads records unless it says so, and SQLite lists records in their order."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

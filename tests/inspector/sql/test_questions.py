@@ -1,7 +1,5 @@
 """What an investigator asks, with the right answers: by the command, sqlite3 and Datasette."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 The expected table is written from docs/spec/broker.md, section 6.5, not from the registry.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

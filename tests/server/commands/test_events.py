@@ -1,7 +1,5 @@
 """Aggregates over a real socket: versions, snapshots, large reads, and damaged or grown topics."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -3,8 +3,6 @@
 The expected values come from docs/spec/consumer-metadata.md, sections 7 and 8.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 ``test_group_rules.py`` has the rules of the specification, one by one.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Commands with values that nobody expects: each has an answer, and none is an internal error."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Coroutine

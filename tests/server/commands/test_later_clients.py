@@ -1,7 +1,5 @@
 """Clients of later releases: their records are stored, or the log says what was left undone."""
 
-from __future__ import annotations
-
 import pytest
 
 from cursus.client.sync import Client, Consumer

@@ -1,7 +1,5 @@
 """Which partition a record goes to, and what an idempotent producer is told."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every recorded session, each against a fresh broker on a real socket."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The vectors of visibility, snapshots and the aggregate index, as a client sees them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """How streams begin and end, and what readers leave behind (docs/spec/wire-v2.md, section 9)."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

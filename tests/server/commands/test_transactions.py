@@ -1,7 +1,5 @@
 """Transactions over a real socket: limits, restarts, time-outs, disk errors and other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import select

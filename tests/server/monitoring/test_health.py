@@ -1,7 +1,5 @@
 """Bodies and states of /live and /ready, by the recorded answers of the reference."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """What the metrics say of a broker that has worked and was started again."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

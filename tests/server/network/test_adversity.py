@@ -1,7 +1,5 @@
 """Requests that are too large, malformed, or interrupted at a bad moment."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import socket

@@ -1,7 +1,5 @@
 """Accepting clients when the system has no descriptors left, and during a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

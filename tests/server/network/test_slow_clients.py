@@ -1,7 +1,5 @@
 """A client that sends or reads slowly hurts only itself."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

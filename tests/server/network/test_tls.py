@@ -1,7 +1,5 @@
 """What only a TLS connection can do. The other tests of the server run over both transports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Clients that are slow, greedy, gone, or speak something else."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

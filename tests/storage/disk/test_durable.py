@@ -1,7 +1,5 @@
 """The door for durable writes, and the locks: what they promise, with faults at the door."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a real file removes after a failed fsync, and what it keeps."""
 
-from __future__ import annotations
-
 import errno
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """One queue for each log: who shares an fsync, who is answered when, and what an error ends."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """The partition log: what it promises, with threads, restarts, and injected disk errors."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

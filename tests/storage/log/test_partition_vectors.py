@@ -1,7 +1,5 @@
 """The golden vectors for segments: what a writer does, byte for byte."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

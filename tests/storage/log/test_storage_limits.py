@@ -1,7 +1,5 @@
 """Where storage ends: the last offset, a disk that takes half a frame, a directory just made."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Aggregate files of a partition, written: vectors byte for byte, and every failure."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The journal while it is written: appends, compaction, expiry, and every failure inside them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

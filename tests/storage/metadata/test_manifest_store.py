@@ -1,7 +1,5 @@
 """Topics on disk: every step of create, grow, delete and truncate may fail or be the last."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Topics, journal and groups on a file system that is full, or has become read-only."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Whole batches to record frames and back: columns must do what single records do."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import pairwise

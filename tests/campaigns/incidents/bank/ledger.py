@@ -57,7 +57,7 @@ class Ledger:
                 plain.append(Commit(commit.name, None, entries))
         self.commits = remaining + plain
 
-    def abandon_branch(self, earlier: "Ledger"):
+    def abandon_branch(self, earlier: Ledger):
         """Go back to an ``earlier`` copy of this ledger."""
         self.removed |= set(self.written) - set(earlier.written)
         self.written, self.commits = earlier.written, earlier.commits

@@ -12,6 +12,11 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support.eager_tasks import (
+    eager_tasks,  # noqa: F401
+    make_new_loops_eager,
+    normal_and_eager_tasks,  # noqa: F401
+)
 from support.sampling import pytest_collection_modifyitems, pytest_itemcollected, size  # noqa: F401
 
 # A shell starts background jobs with SIGINT ignored, and the programs under test inherit that.
@@ -90,6 +95,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="the full size of tests that otherwise run a sample (make test-full)",
     )
     parser.addoption(
+        "--eager-tasks",
+        action="store_true",
+        help="give every event loop of this process asyncio.eager_task_factory",
+    )
+    parser.addoption(
         "--require-tools",
         action="store_true",
         help="fail a test that would be skipped because a tool is missing (.ci/run)",
@@ -101,6 +111,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--hypothesis-seed", None):  # derandomize would override it
         settings.register_profile("reseeded", settings.get_profile("seeded"), derandomize=False)
         settings.load_profile("reseeded")
+    if config.getoption("--eager-tasks"):
+        patch = pytest.MonkeyPatch()
+        make_new_loops_eager(patch)
+        config.add_cleanup(patch.undo)
 
 
 def pytest_collection() -> None:

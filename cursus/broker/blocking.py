@@ -36,6 +36,7 @@ from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
+from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.journal import Transaction, is_summarized
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
@@ -110,7 +111,7 @@ class _Transactions(_View[Transaction]):
 
     @read_only
     def __getitem__(self, name: str) -> Transaction:
-        name = self._storage.inner.transactions.resolve_name(name)
+        name = enum_text(name)
         state = self._table()[name]
         if not is_summarized(state):
             return state
@@ -122,8 +123,7 @@ class _Transactions(_View[Transaction]):
 
     @read_only
     def __contains__(self, name: object) -> bool:
-        stored_name = self._storage.inner.transactions.resolve_name
-        return isinstance(name, str) and stored_name(name) in self._table()
+        return isinstance(name, str) and name in self._table()
 
 
 class BlockingRuntime:
@@ -268,7 +268,7 @@ class BlockingStorage:
     @read_only
     def group_epoch(self, group: str) -> int:
         """Return the highest epoch that any group with this name has had, or 0."""
-        return self.inner.groups.epoch(self.inner.groups.resolve_name(group))
+        return self.inner.groups.epoch(enum_text(group))
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:
@@ -390,7 +390,7 @@ class BlockingStorage:
     @writing
     def delete_topic(self, name: str) -> bool:
         """Delete a topic with its groups. Return False if its directory still exists."""
-        name = self.inner.topics.resolve_name(name)
+        name = enum_text(name)
         self._logs = {key: log for key, log in self._logs.items() if key[0] != name}
         return self._loop.run(self.inner.lifecycle.delete_topic(name))
 

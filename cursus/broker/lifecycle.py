@@ -158,7 +158,7 @@ class Lifecycle:
 
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change the partition count or the policy of an existing topic."""
-        name = self._topics.resolve_name(name)
+        name = enum_text(name)
         return await self._steps.run(partial(self._create, name, _normalize_settings(name, given)))
 
     async def _create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
@@ -176,9 +176,7 @@ class Lifecycle:
 
     async def alter_topic(self, name: str, min_in_sync_replicas: int | None) -> TopicDefinition:
         """Set how many replicas ``acks=all`` needs. ``None`` restores the broker's default."""
-        return await self._steps.run(
-            partial(self._alter, self._topics.resolve_name(name), min_in_sync_replicas)
-        )
+        return await self._steps.run(partial(self._alter, enum_text(name), min_in_sync_replicas))
 
     async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
         self._topics.refuse_if_marked(name)
@@ -208,7 +206,7 @@ class Lifecycle:
         bring back the topic, and it would still need its groups. Call this again to continue an
         incomplete deletion.
         """
-        return await self._steps.run(partial(self._delete, self._topics.resolve_name(name)))
+        return await self._steps.run(partial(self._delete, enum_text(name)))
 
     def is_partly_deleted(self, name: str) -> bool:
         """Does the directory or a group of a deleted topic still exist?"""
@@ -249,9 +247,7 @@ class Lifecycle:
 
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
-        return await self._steps.run(
-            partial(self._truncate, self._topics.resolve_name(name), expected_revision)
-        )
+        return await self._steps.run(partial(self._truncate, enum_text(name), expected_revision))
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.truncating_topics:
@@ -365,7 +361,7 @@ class Lifecycle:
         Without ``partition_count``, the topic must exist after all earlier steps, and the group
         gets all of its partitions.
         """
-        group, topic = self._groups.resolve_name(group), self._topics.resolve_name(topic)
+        group, topic = enum_text(group), enum_text(topic)
         return await self._steps.run(partial(self._register, group, topic, partition_count))
 
     async def _register(self, group: str, topic: str, partition_count: int | None) -> bool:
@@ -397,9 +393,7 @@ class Lifecycle:
         This is refused with ``group_referenced`` while a decided commit has an offset for the
         group.
         """
-        return await self._steps.run(
-            partial(self._unregister, self._groups.resolve_name(group), active_members)
-        )
+        return await self._steps.run(partial(self._unregister, enum_text(group), active_members))
 
     async def _unregister(self, group: str, active_members: int) -> bool:
         self._topics.refuse_if_marked(layout.INTERNAL_TOPIC)

@@ -39,6 +39,7 @@ from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_s
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics, find_segment_ends
 from cursus.catalogue.findings import Step
+from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record, require_bytes_fields
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
@@ -275,10 +276,7 @@ class Storage:
 
     def _partition(self, topic: str, partition: int) -> Partition:
         """Return a partition. ``topic`` may be an enum member instead of a plain string."""
-        topics = self.topics
-        return topics.partition(
-            topic if type(topic) is str else topics.resolve_name(topic), partition
-        )
+        return self.topics.partition(topic if type(topic) is str else enum_text(topic), partition)
 
     def publish(
         self,
@@ -344,7 +342,7 @@ class Storage:
 
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""
-        group, topic = self.groups.resolve_name(group), self.topics.resolve_name(topic)
+        group, topic = enum_text(group), enum_text(topic)
         # A topic is marked while it is being deleted or truncated.
         self.topics.refuse_if_marked(topic)
         pairs = read_offsets(offsets).items()

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from cursus.broker.arguments import read_partition
-from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Key, Partition
 from cursus.broker.partition.visibility import Visibility
 from cursus.formats.fnv1a import fnv1a64
@@ -63,8 +62,6 @@ class Topics:
         self._definitions = dict(definitions)
         #: Every declared topic.
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
-        #: Converts a name, which may be an enum member, to the stored string.
-        self.resolve_name = NameResolver("topic", self._definitions.__contains__)
         #: These four hold the startup state of each partition until its first use takes it.
         self._log_states = dict(log_states)
         self._visibility = dict(visibility)

@@ -7,6 +7,7 @@ import pytest
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.formats.record import Record
+from cursus.storage.errors import StoreError
 
 
 class Name(str, Enum):  # noqa: UP042 - a StrEnum does not have the fault
@@ -43,36 +44,35 @@ def use_members(storage):
     assert storage.group_epoch(Name.GROUP) == 1
 
 
-@pytest.mark.parametrize("old", [False, True], ids=["value", "old name"])
-def test_a_member_means_its_value_unless_only_its_old_name_exists(tmp_path, caplog, old):
-    topic, group, name = ("Name.TOPIC", "Name.GROUP", "Name.ID") if old else [*Name][:3]
+def test_a_member_means_its_value(tmp_path):
     with BlockingRuntime.start(tmp_path) as runtime:
-        if old:
-            runtime.storage.create_topic(topic, {"partitions": 1})
-            runtime.storage.register_group(group, topic, 1)
-            runtime.storage.inner.coordinator.initialise(name)
         use_members(runtime.storage)
-    warnings = sorted(text.split("'")[1] for text in caplog.messages if "is used instead" in text)
-    assert warnings == ([group, name, topic] if old else [])
     with BlockingRuntime.start(tmp_path) as runtime:
         storage = runtime.storage
         assert runtime.plan.verdict == "starts_clean"
-        assert set(storage.topics) == {"__consumer_offsets", topic}
-        assert {key: it.offsets for key, it in storage.groups.items()} == {group: {topic: {0: 2}}}
-        assert list(storage.transactions) == [name]
+        assert set(storage.topics) == {"__consumer_offsets", "orders"}
+        offsets = {name: group.offsets for name, group in storage.groups.items()}
+        assert offsets == {"readers": {"orders": {0: 2}}}
+        assert list(storage.transactions) == ["worker"]
+        assert Name.ID in storage.transactions
         *records, marker = storage.partition(Name.TOPIC, 0).records()
         assert [record.payload for record in records] == [b"plain", b"staged"]
-        assert marker.producer_id == b"txn-marker:%s:commit" % (b"Name.ID" if old else b"worker")
-        storage.truncate_topic(Name.TOPIC, storage.topics[topic].revision)
+        assert marker.producer_id == b"txn-marker:worker:commit"
+        storage.truncate_topic(Name.TOPIC, storage.topics["orders"].revision)
         assert storage.delete_topic(Name.TOPIC)
     assert [path.name for path in tmp_path.iterdir() if path.is_dir()] == ["__consumer_offsets"]
 
 
-def test_the_value_wins_if_both_names_exist(storage):
-    for name in ("orders", "Name.TOPIC"):
-        storage.create_topic(name, {"partitions": 1})
-    storage.publish(Name.TOPIC, 0, [Record()])
-    assert [storage.partition(name, 0).hwm for name in ("orders", "Name.TOPIC")] == [1, 0]
+def test_a_topic_that_is_named_like_a_member_is_another_topic(tmp_path):
+    with BlockingRuntime.start(tmp_path) as runtime:
+        runtime.storage.create_topic("Name.TOPIC", {"partitions": 1})
+        runtime.storage.publish("Name.TOPIC", 0, [Record(payload=b"kept")])
+    with BlockingRuntime.start(tmp_path) as runtime:
+        with pytest.raises(StoreError) as refusal:
+            runtime.storage.publish(Name.TOPIC, 0, [Record()])
+        assert refusal.value.code == "topic_not_found"
+        records = runtime.storage.partition("Name.TOPIC", 0).records()
+        assert [record.payload for record in records] == [b"kept"]
 
 
 def test_a_misspelt_setting_gets_a_warning(storage, caplog):

@@ -38,7 +38,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cursus import layout
-from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_records
@@ -134,8 +133,6 @@ class Groups:
         self._clock = clock
         self._groups = {name: LiveGroup(_copy_state(group)) for name, group in groups.items()}
         self._epochs = dict(epochs)
-        #: Converts a name, which may be an enum member, to the stored string.
-        self.resolve_name = NameResolver("group", self._groups.__contains__)
         self._marked: dict[str, _Mark] = {}
 
     # -- current state ---------------------------------------------------------------------

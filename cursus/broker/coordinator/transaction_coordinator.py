@@ -41,6 +41,7 @@ from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.topics import Topics
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
+from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.formats.record import MAX_TEXT
@@ -149,11 +150,11 @@ class Coordinator:
 
     def pending(self, transactional_id: str) -> PendingState:
         """Return the object that reports when the latest state of an ID is on disk."""
-        return self._journal.pending(self._transactions.resolve_name(transactional_id))
+        return self._journal.pending(enum_text(transactional_id))
 
     def state(self, transactional_id: str) -> Transaction:
         """Return the latest state of an ID. Raises ``transaction_not_found``."""
-        transaction = self._journal.latest(self._transactions.resolve_name(transactional_id))
+        transaction = self._journal.latest(enum_text(transactional_id))
         if transaction is None or transaction.expired:
             raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
         return transaction
@@ -209,7 +210,7 @@ class Coordinator:
 
     def initialise(self, transactional_id: str) -> Transaction:
         """Give an ID its next epoch. This fences its producer and drops an open transaction."""
-        transactional_id = self._transactions.resolve_name(transactional_id)
+        transactional_id = enum_text(transactional_id)
         name = _encode_utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
         previous = self._journal.latest(transactional_id)
         if previous is None:
@@ -255,7 +256,7 @@ class Coordinator:
         commit drops that copy as a duplicate, so the log gets the record once.
         """
         transaction = self._require_open(owner)
-        if (topic := self._topics.resolve_name(request.topic)) is not request.topic:
+        if (topic := enum_text(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
         index = self._staged_index(transaction)
         original = index.by_request.get(request)
@@ -347,7 +348,7 @@ class Coordinator:
     ) -> None:
         """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
         group_name, member_id, generation = member
-        topic, group_name = self._topics.resolve_name(topic), self._groups.resolve_name(group_name)
+        topic, group_name = enum_text(topic), enum_text(group_name)
         member = (group_name, member_id, generation)
         transaction = self._require_open(owner)
         group = self._groups.get(group_name)

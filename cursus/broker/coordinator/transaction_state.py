@@ -27,10 +27,10 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
-from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.broker.topics import Topics
 from cursus.catalogue.findings import FormatError
+from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
@@ -78,10 +78,6 @@ class Transactions:
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
-        #: Converts an ID, which may be an enum member, to the stored string.
-        self.resolve_name = NameResolver(
-            "transactional ID", lambda name: journal.latest(name) is not None
-        )
         self._epochs = dict(epochs)
         self._topics = topics
         self._groups = groups
@@ -95,7 +91,7 @@ class Transactions:
 
         The logs can contain a higher epoch than the journal (docs/spec/README.md, decision 41).
         """
-        transactional_id = self.resolve_name(transactional_id)
+        transactional_id = enum_text(transactional_id)
         latest = self.journal.latest(transactional_id)
         highest = self._epochs.get(transactional_id, -1)
         return max(highest, latest.epoch if latest is not None else -1) + 1
@@ -115,7 +111,7 @@ class Transactions:
     def _build_transaction(self, values: Mapping[str, Any]) -> Transaction:
         """Build a state from the values of its fields, with the stored form of its ID."""
         transaction = Transaction(**values)
-        return structs.replace(transaction, id=self.resolve_name(transaction.id))
+        return structs.replace(transaction, id=enum_text(transaction.id))
 
     def _require_recoverable(self, transaction: Transaction) -> None:
         """Raise an error if a startup after a crash could not complete this commit.
@@ -221,7 +217,7 @@ class Transactions:
         if self._closed:
             raise StoreError("storage_closed")
         self.journal.require_engine_loop()
-        transactional_id = self.resolve_name(transactional_id)
+        transactional_id = enum_text(transactional_id)
         transaction = self.journal.latest(transactional_id)
         if transaction is None or transaction.expired or transaction.state != "committing":
             actual = transaction.state if transaction is not None else "not known"

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 #: Parts whose modules may not touch files on their own.
 GUARDED = sorted(
     path
-    for part in ("findings.py", "layout.py", "formats", "replay", "storage", "broker")
+    for part in ("catalogue/findings.py", "layout.py", "formats", "replay", "storage", "broker")
     for path in (
         [ROOT / "cursus" / part] if part.endswith(".py") else (ROOT / "cursus" / part).rglob("*.py")
     )

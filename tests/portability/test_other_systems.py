@@ -8,6 +8,7 @@ import fcntl
 import lzma
 import ntpath
 import os
+import re
 import resource
 import shutil
 import sqlite3
@@ -77,10 +78,9 @@ def test_windows_has_the_client_and_built_databases_and_refuses_the_rest(project
     inspect_db.build(project / "logs", project / "a.db", jobs=1)
     old = HERE.parent / "stored" / "databases" / "schema-4" / "offset-goes-backwards.db.xz"
     (project / "old.db").write_bytes(lzma.decompress(old.read_bytes()))
-    tool = (HERE.parents[1] / "tools" / "record_interface.py").read_text()
-    public = [
-        word.partition(":")[0] for word in tool.split('PYTHON = """')[1].split('"')[0].split()
-    ]
+    manual = "".join(path.read_text("utf-8") for path in HERE.parents[1].glob("docs/**/*.md"))
+    public = sorted(set(re.findall(r"from ((?:cursus|inspect_db)[\w.]*) import", manual)))
+    assert {"cursus", "cursus.client.sync", "cursus.broker.runtime", "inspect_db"} < set(public)
     with BrokerProcess(project / "served") as broker:
         variables = {"BROKER_ON_LINUX": broker.address, "PUBLIC_MODULES": " ".join(public)}
         failed, ran = run_tests(project, "win32", "on_windows.py", **variables)
@@ -177,7 +177,7 @@ def test_a_refused_limit_of_open_files_is_halved(most, expected, monkeypatch):
     assert system.raise_descriptor_limit(65_536) == limits[-1][0] == expected
 
 
-#: What conda's Python 3.11.0 lacks, because it was built with an old C library.
+#: What a Python lacks that was built with an old C library, such as that of conda-forge.
 PORTABLE_BUILD = """
 import os
 del os.SEEK_DATA, os.SEEK_HOLE, os.O_PATH, os.O_TMPFILE, os.memfd_create, os.copy_file_range

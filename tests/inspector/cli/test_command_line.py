@@ -136,7 +136,7 @@ def test_an_unusable_connection_option_gets_an_error_message(option, tmp_path, c
     empty = tmp_path / "empty"
     empty.touch()
     empty.chmod(0o644)  # a token must be private
-    expected = Path(__file__).parents[2] / "released/0.7.0/expectations.json"
+    expected = Path(__file__).parents[2] / "stored/0.7.0/expectations.json"
     address = f"127.0.0.1:{free_port()}"
     addresses = [f"--broker={address}", f"--health=http://{address}", f"--metrics=http://{address}"]
     assert run(["bootstrap-check", *addresses, f"--expect={expected}", f"{option}={empty}"]) == 1

@@ -336,7 +336,7 @@ def test_a_changed_record_and_a_loss_do_not_disown_the_true_journal(proof, logs)
 @pytest.fixture
 def started_by_0_9_0(tmp_path):
     """Five transfers were made, and debits/0 was cut. Then 0.9.0 started, and made one more."""
-    unpack_tar(Path(__file__).parents[2] / "released/0.9.0/restarted.tar.xz", tmp_path)
+    unpack_tar(Path(__file__).parents[2] / "stored/0.9.0/restarted.tar.xz", tmp_path)
     return tmp_path
 
 

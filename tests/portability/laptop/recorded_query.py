@@ -11,7 +11,13 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-RECORDED = Path(__file__).resolve().parents[1] / "databases" / "schema-11" / "damaged-older-offsets"
+RECORDED = (
+    Path(__file__).resolve().parents[2]
+    / "stored"
+    / "databases"
+    / "schema-11"
+    / "damaged-older-offsets"
+)
 
 answers = json.loads(lzma.decompress(RECORDED.with_suffix(".json.xz").read_bytes()))
 expected = answers["queries"]["unread"]

@@ -53,6 +53,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      # It installs the guest's Python, as deploy/README.md does.
+      - uses: mamba-org/setup-micromamba@v2
       - run: make test-server
       # No seed repeats a real disk state.
       - if: failure()

@@ -91,7 +91,7 @@ class Buildah:
         self._create_base()
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
         needed = project["project"]["dependencies"] + project["build-system"]["requires"]
-        download_wheels(Path(sys.executable), CACHE / "wheels", *needed)
+        download_wheels(CACHE / "wheels", *needed)
         # Only Docker's format keeps the health check.
         options = ["--format=docker", "--pull-never", f"--volume={CACHE}/wheels:/wheels:ro"]
         self._buildah("build", *options, "-f", dockerfile, "-t", "cursus", ROOT)

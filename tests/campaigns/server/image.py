@@ -1,8 +1,9 @@
-"""Build the guest's root disk: a minimal Debian with the wheel of this checkout.
+"""Build the guest's root disk: a minimal Debian with Python and the wheel of this checkout.
 
 An emulated processor is tens of times slower, so the wheel is installed in a chroot on the host.
 """
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ BUILD = ROOT / "build/server"
 DEBIAN = BUILD / "debian"
 _RELEASE = "bookworm"
 #: Without procps, so that a unit that needs /bin/kill fails.
-_PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl,restic"
+_PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,curl,restic"
 
 
 def run_on_host(*words: object) -> str:
@@ -31,6 +32,7 @@ def build_root_disk(work: Path) -> Path:
     _build_debian()
     tree, disk = work / "tree", work / "root.img"
     run_on_host("cp", "-a", DEBIAN, tree)
+    _install_python(tree)
     _install_cursus(tree)
     shutil.copytree(ROOT / "deploy", tree / "root/deploy")
     shutil.copytree(Path(__file__).parent, tree / "root/campaigns/server")
@@ -69,17 +71,30 @@ def install_debian(tree: Path, packages: str) -> None:
     run_on_host("unshare", "--mount", "mmdebstrap", *options, _RELEASE, tree, *sources)
 
 
-def download_wheels(python: Path, folder: Path, *requirements: object) -> None:
-    """Fetch the pinned wheels for ``python``, so that its pip needs no network."""
-    # With --python-version, pip would still evaluate the markers for the Python that runs it.
-    download = [sys.executable, "-m", "pip", "--python", python, "download"]
+def _install_python(tree: Path) -> None:
+    """Run the guide's command on the host, which has a network, with the tree as the root."""
+    (command,) = guide.find_block("systemd", "micromamba create")
+    words = shlex.split(command)
+    assert shutil.which(words[0]), "install micromamba, which gives the guest its Python"
+    place = words.index("--prefix") + 1
+    prefix = words[place]
+    words[place] = f"{tree}{prefix}"
+    # Otherwise micromamba keeps its packages and a list of environments in the home directory.
+    home = BUILD / "micromamba"
+    environment = [f"{name}={home}" for name in ("HOME", "XDG_CACHE_HOME", "MAMBA_ROOT_PREFIX")]
+    run_on_host("env", *environment, *words, "--relocate-prefix", prefix)
+
+
+def download_wheels(folder: Path, *requirements: object) -> None:
+    """Fetch the pinned wheels, so that a pip of the same Python version needs no network."""
+    download = [sys.executable, "-m", "pip", "download"]
     options = ["--dest", folder, "--only-binary=:all:"]
     run_on_host(*download, *options, "--constraint", ROOT / "constraints.txt", *requirements)
 
 
 def _install_cursus(tree: Path) -> None:
     wheel = built_wheel(tree / "root")
-    download_wheels(tree / "usr/bin/python3", tree / "root/wheels", wheel)
+    download_wheels(tree / "root/wheels", wheel)
     offline = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels"
     _run_in_tree(tree, "cd /root", offline, *guide.find_block("systemd", "pip install"))
 

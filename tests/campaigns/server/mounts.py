@@ -1,6 +1,5 @@
 """Mount file systems on the host so that none outlives the run, even after a kill."""
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +9,6 @@ from campaigns.server.image import run_on_host
 
 #: A small journal and few inodes make a copy of ext4 cheap. All else is as on a large disk.
 MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -T default -J size=4 -N 4096", "xfs": "mkfs.xfs"}
-_CLONE_NEWNS = 0x20000
 
 
 @contextmanager
@@ -27,6 +25,5 @@ def enter_mount_namespace() -> None:
 
     Call this first, because a child that already runs will not see those mounts.
     """
-    has_failed = ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS)  # os.unshare needs 3.12
-    assert not has_failed, f"unshare has failed: {os.strerror(ctypes.get_errno())}"
+    os.unshare(os.CLONE_NEWNS)
     run_on_host("mount", "--make-rprivate", "/")

@@ -2,22 +2,22 @@
 # Every target first installs what it needs, into .venv inside this checkout.
 
 PYTHON ?= python3
-OLDEST_PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
 # tests/campaigns/parts.py lists the parts of the campaigns, with their sizes.
-# Newer Pythons warn if the path of their environment contains "..".
+# Python warns if the path of its environment contains "..".
 CAMPAIGN = cd tests && exec "$(abspath $(BIN))/python" -m campaigns.runner --jobs $(JOBS)
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
 # TESTS="tests/wire tests/cli" runs all tests of these files, slow or not, with any of the targets.
 FAST = $(or $(TESTS),-m 'not slow')
-CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
-	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
-	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.15' >&2; exit 1; }
+	echo "Cursus needs Python 3.15 or later, but $(PYTHON) is $$found." >&2; \
+	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.15' >&2; \
+	echo 'docs/installation.md says how to get one.' >&2; exit 1; }
 
 .PHONY: setup demo browse test quick test-slow test-full test-server test-image test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips live-copy fuzz incidents crash simulate programs soak busy survive deployments bench dependencies clean
 
@@ -78,7 +78,8 @@ test-full: next-datasette lint
 
 # Lets a real fsync fail on loop devices. Then boots Debian in qemu, follows deploy/README.md under
 # systemd, restores a live copy after 20 power cuts, and checks 200 power cuts each on ext4 and XFS.
-# It needs root on Debian 12 (x86-64), but no KVM. The parts are fsync, systemd, live, ext4 and xfs:
+# It needs root on Debian 12 (x86-64) and micromamba, but no KVM.
+# The parts are fsync, systemd, live, ext4 and xfs:
 # PARTS="fsync xfs" runs only these, and STATES=1000 takes more power cuts (a tenth of them in live).
 test-server: setup test-kubernetes
 	@{ command -v qemu-system-x86_64 && command -v mmdebstrap && command -v mkfs.ext4 && \
@@ -107,9 +108,11 @@ $(VENV)/kubernetes/.ready: constraints.txt | $(VENV)/kubernetes/bin/pip
 	@touch $@
 
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
+next-datasette: NEXT_DATASETTE := 1.0a49
 next-datasette: setup
-	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--only-binary :all: --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
+	@test -d $(VENV)/next/datasette-$(NEXT_DATASETTE).dist-info || { rm -rf $(VENV)/next; \
+		$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: \
+		--target $(VENV)/next datasette==$(NEXT_DATASETTE) || rm -rf $(VENV)/next; }
 
 # Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
 # does not stop the report. The tracer slows every start of Python, so it has its own environment.
@@ -249,10 +252,9 @@ deployments: setup
 	@$(CAMPAIGN) deployments
 
 # A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest.
-# The lowest have wheels only for the oldest Python.
 dependencies:
 	@$(CHECK_PYTHON)
-	@$(OLDEST_PYTHON) tools/try_dependencies.py lowest
+	@$(PYTHON) tools/try_dependencies.py lowest
 	@$(PYTHON) tools/try_dependencies.py newest
 
 clean:

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 WIDTH = 80
 ADVICE = """\
 Pip could not install {description}; its output is above.
-If a package has no wheel for this Python, run `make clean` and name an older one with PYTHON=,
+If a package has no wheel for this Python, run `make clean` and add PYTHON=python3.15,
 or let pip compile the package with PIP_ONLY_BINARY=:none:"""
 
 

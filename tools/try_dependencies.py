@@ -3,7 +3,7 @@
     python tools/try_dependencies.py lowest|newest
 
 The script installs into a temporary environment and ignores constraints.txt. ``lowest`` applies to
-the direct dependencies. Run it with the oldest supported Python, for which they all have wheels.
+the direct dependencies.
 """
 
 import argparse
@@ -25,8 +25,7 @@ SMOKE = (
     "tests/server/monitoring/test_metrics.py",
     "tests/wire/test_compression.py",
 )
-#: The imitations of macOS and Windows read the stubs that come with mypy.
-TEST_TOOLS = ("pytest", "hypothesis", "mypy")
+TEST_TOOLS = ("pytest", "hypothesis")
 
 
 def main() -> int:
@@ -47,6 +46,7 @@ def main() -> int:
                 "install",
                 "--quiet",
                 "--no-compile",
+                "--only-binary=:all:",
                 "-e",
                 ".",
                 *TEST_TOOLS,

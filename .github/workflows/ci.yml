@@ -23,23 +23,6 @@ jobs:
           persist-credentials: false
       - run: .ci/run
 
-  # Keep this list equal to the classifiers in pyproject.toml.
-  quick:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: make quick
-
   macos-demo:
     runs-on: macos-latest
     timeout-minutes: 15

@@ -10,11 +10,9 @@ from house.syntax import nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages whose import has another name.
-IMPORTED_AS = {"pyyaml": "yaml", "backports.zstd": "backports"}
+IMPORTED_AS = {"pyyaml": "yaml"}
 #: Datasette brings these; only its plugin uses them.
 OF_DATASETTE = {"jinja2", "markupsafe"}
-#: Part of Python from 3.14.
-OF_LATER_PYTHON = {"compression"}
 
 
 def declared() -> set[str]:
@@ -40,4 +38,4 @@ def imported() -> set[str]:
 
 
 def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
-    assert imported() - OF_DATASETTE - OF_LATER_PYTHON == declared()
+    assert imported() - OF_DATASETTE == declared()

@@ -84,14 +84,14 @@ def test_the_progress_names_each_package_and_a_missing_network(capsys):
         [
             "Collecting apsw>=3.45 (from cursus-storage==0.14.0)\n",
             "  Downloading apsw-3.54.1.0-cp311-cp311-manylinux_2_28_x86_64.whl (6.0 MB)\n",
-            "Collecting backports.zstd>=1.0\n",
+            "Collecting zope.event>=1.0\n",
             "WARNING: Retrying (Retry(total=4)) after connection broken\n",
             "Collecting click\n",
-            "Installing collected packages: click, backports.zstd, apsw\n",
+            "Installing collected packages: click, zope.event, apsw\n",
         ]
     )
     assert capsys.readouterr().err.splitlines() == [
-        "  Fetching apsw backports.zstd",
+        "  Fetching apsw zope.event",
         "WARNING: Retrying (Retry(total=4)) after connection broken",
         "  Fetching click",
         "  Unpacking the packages.",

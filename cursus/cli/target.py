@@ -25,7 +25,7 @@ from cursus.cli.help_layout import options_under
 from cursus.cli.output import print_client_warnings, print_message, warn_no_effect
 from cursus.cli.typos import add_suggestion
 from cursus.console.shell import quote
-from cursus.formats.user_text import decode_user_text
+from cursus.formats import utf8
 from cursus.host.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:
@@ -262,7 +262,7 @@ def _read_token_file(path: Path) -> str:
             raise click.ClickException(
                 f"{path} is readable by others; run: chmod 600 {quote(str(path))}"
             )
-        return decode_user_text(read_limited(path, SETTINGS_BYTES)).strip()
+        return utf8.decode(read_limited(path, SETTINGS_BYTES)).strip()
     except ValueError as error:
         raise click.ClickException(f"cannot read the token in {path}: {error}") from None
     except OSError as error:

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import yaml
 
-from cursus.formats.json.syntax_errors import normalize_error
-from cursus.formats.user_text import decode_user_text
+from cursus.formats.json import user_json
+from cursus.formats.utf8 import NOT_UTF8
 from cursus.host.user_files import read_limited
 from cursus.settings.table import ConfigError
 
@@ -23,6 +23,8 @@ MAX_BYTES: Final = 4 << 20
 #: A few lines of aliases can stand for billions of values.
 MAX_VALUES: Final = 200_000
 _MAX_DEPTH: Final = 32
+#: At the start of a line, or after a colon, comma or hyphen.
+_NO_BREAK_SPACE: Final = re.compile("(^|[:,-]) *\u00a0")
 _TAG: Final = "tag:yaml.org,2002:"
 _TEXT_TAGS: Final = {
     _TAG + name for name in ("str", "int", "float", "bool", "null", "timestamp", "value")
@@ -77,12 +79,11 @@ def read(path: str) -> Node:
 
     Raises ``OSError`` and :class:`ConfigError`.
     """
+    parse = _parse_json if path.lower().endswith(".json") else _parse_yaml
     try:
-        text = decode_user_text(read_limited(path, MAX_BYTES))
+        return parse(read_limited(path, MAX_BYTES))
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    try:
-        return _parse_json(text) if path.lower().endswith(".json") else _parse_yaml(text)
     except RecursionError:
         raise ConfigError("the values are nested too deeply") from None
 
@@ -90,7 +91,7 @@ def read(path: str) -> Node:
 def from_python(value: object) -> Node:
     """Take a value as if a JSON file contained it. A path is text. Raises :class:`ConfigError`."""
     try:
-        return _parse_json(json.dumps(value, default=os.fspath))
+        return _parse_json(json.dumps(value, default=os.fspath).encode())
     except TypeError, ValueError, RecursionError:
         raise ConfigError(
             "give text, a path, a number, a bool, or a list or dict of them"
@@ -106,53 +107,16 @@ def _unique_fields(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
     return fields
 
 
-def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigError:
-    """Create the error for position ``index``. Common paste mistakes get their own advice."""
-    line_start = text.rfind("\n", 0, index) + 1
-    line_number = text.count("\n", 0, index) + 1
-    line = text[line_start:].partition("\n")[0]
-    # A no-break space at the start of a line, or after a colon, comma or hyphen.
-    if space := re.search("(^|[:,-]) *\u00a0", text[: line_start + len(line)], re.MULTILINE):
-        # YAML takes it for a letter, and may fail only on a later line.
-        space_line_number = text.count("\n", 0, space.end()) + 1
-        advice = f"replace the no-break space in line {space_line_number} with a normal space"
-    elif not text.strip():
-        advice = "the file is empty"
-    elif line.startswith("```"):
-        advice = "remove the Markdown fence"
-    elif set(line) & set("“”‘’"):
-        advice = "replace the curly quotes with straight quotes"
-    elif text.startswith("\t", index):
-        advice = "use spaces instead of tabs"
-    return ConfigError(
-        f"line {line_number}, column {index - line_start + 1}: not valid {language}; {advice}"
-    )
-
-
 # -- JSON ------------------------------------------------------------------------------------
 
 
-def _parse_json(text: str) -> Node:
+def _parse_json(data: bytes) -> Node:
     def build_mapping(pairs: list[tuple[str, Any]]) -> Node:
         return Node(_unique_fields((key, _convert_json_value(value)) for key, value in pairs))
 
-    try:
-        root = json.loads(
-            text,
-            object_pairs_hook=build_mapping,
-            parse_int=Node,
-            parse_float=Node,
-            parse_constant=Node,
-        )
-    except json.JSONDecodeError as error:
-        message, _, position = normalize_error(error)
-        advice = message[0].lower() + message[1:].removesuffix(" at")
-        rest = text[position:]
-        if rest.startswith(("//", "/*", "#")):
-            advice = "JSON has no comments"
-        elif rest.startswith(("}", "]")) and text[:position].rstrip().endswith(","):
-            advice = "remove the comma after the last item"
-        raise _syntax_error(text, position, "JSON", advice) from None
+    root = user_json.parse(
+        data, object_pairs_hook=build_mapping, parse_int=Node, parse_float=Node, parse_constant=Node
+    )
     return _convert_json_value(root)
 
 
@@ -170,20 +134,13 @@ def _convert_json_value(value: Node | list[Any] | str | bool | None) -> Node:
 # -- YAML ------------------------------------------------------------------------------------
 
 
-def _parse_yaml(text: str) -> Node:
+def _parse_yaml(data: bytes) -> Node:
     try:
-        roots = [n for n in yaml.compose_all(text, yaml.SafeLoader) if n.tag != _TAG + "null"]
+        roots = [n for n in yaml.compose_all(data, yaml.SafeLoader) if n.tag != _TAG + "null"]
     except yaml.reader.ReaderError as error:
-        raise _syntax_error(text, error.position, "YAML", "remove the control character") from None
+        raise ConfigError(_explain_unreadable_text(data, error)) from None
     except yaml.MarkedYAMLError as error:
-        # The scanner notices a missing colon or quote only on a later line.
-        start_mark = error.context_mark if isinstance(error, yaml.scanner.ScannerError) else None
-        mark = start_mark or error.problem_mark
-        advice = (
-            "check the indentation and the space after each colon, and put single quotes around a "
-            "value with special characters"
-        )
-        raise _syntax_error(text, mark.index if mark else 0, "YAML", advice) from None
+        raise ConfigError(_explain_syntax_error(error)) from None
     except ValueError, OverflowError:
         raise ConfigError("not valid YAML; put single quotes around a value with \\U") from None
     if len(roots) > 1:
@@ -191,6 +148,41 @@ def _parse_yaml(text: str) -> Node:
             f"{_format_position(roots[1])}: a second document begins; remove the line ---"
         )
     return _convert_yaml_node(roots[0], _find_aliased_nodes(roots[0])) if roots else NULL
+
+
+def _explain_unreadable_text(data: bytes, error: yaml.reader.ReaderError) -> str:
+    if error.encoding != "unicode":  # decoding has failed, and the position counts bytes
+        line = data.count(b"\n", 0, error.position) + 1
+        return f"line {line}: {NOT_UTF8}"
+    if error.character == 0:  # a binary file, or UTF-16 without a byte order mark
+        return NOT_UTF8
+    return f"character {error.position + 1}: not valid YAML; remove the control character"
+
+
+def _explain_syntax_error(error: yaml.MarkedYAMLError) -> str:
+    """Return the position of an error, with advice for the common mistakes of pasting."""
+    # The scanner notices a missing colon or quote only on a later line.
+    start_mark = error.context_mark if isinstance(error, yaml.scanner.ScannerError) else None
+    mark = start_mark or error.problem_mark
+    assert mark is not None
+    assert mark.buffer is not None
+    lines = mark.buffer.removeprefix("\ufeff").splitlines()[: mark.line + 1]
+    # YAML takes a no-break space for a letter, and may fail only on a later line.
+    with_space = [n for n, line in enumerate(lines, 1) if _NO_BREAK_SPACE.search(line)]
+    if with_space:
+        advice = f"replace the no-break space in line {with_space[0]} with a normal space"
+    elif lines[-1].startswith("```"):
+        advice = "remove the Markdown fence"
+    elif set(lines[-1]) & set("“”‘’"):
+        advice = "replace the curly quotes with straight quotes"
+    elif mark.buffer.startswith("\t", mark.pointer):
+        advice = "use spaces instead of tabs"
+    else:
+        advice = (
+            "check the indentation and the space after each colon, and put single quotes around a "
+            "value with special characters"
+        )
+    return f"line {mark.line + 1}, column {mark.column + 1}: not valid YAML; {advice}"
 
 
 def _format_position(node: yaml.Node) -> str:
@@ -253,6 +245,8 @@ def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
             raise ConfigError(
                 f"{_format_position(key)}: indent with normal spaces, not no-break spaces"
             )
+        elif key.value.startswith("\ufeff"):  # invisible, as after joining two files
+            raise ConfigError(f"{_format_position(key)}: remove the byte order mark")
         else:
             own_fields.append((key.value, child))
     return Node(merged | _unique_fields(own_fields), is_anchored=node in aliased)

@@ -15,7 +15,7 @@ If the user names a directory, :func:`is_report` selects the files to read, and
 Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 """
 
-import codecs
+import json
 import os
 import re
 from collections import Counter
@@ -31,7 +31,7 @@ from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.location import Location
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json import user_json
-from cursus.formats.user_text import decode_user_text, detect_encoding
+from cursus.formats.utf8 import NOT_UTF8
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import detect_file_type
 
@@ -44,10 +44,8 @@ NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
 _BLANK: Final = b"\xef\xbb\xbf\xff\xfe\0 \r\n"
 _DESCRIPTION: Final = "a report of `cursus-storage`"
 _REPORT_START: Final = re.compile(
-    r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
+    r'\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
 )
-#: A report can follow the output of a shell or of kubectl.
-_EMBEDDED_REPORT_START: Final = re.compile(_REPORT_START.pattern.removeprefix(r"\ufeff*\s*"))
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
@@ -199,11 +197,9 @@ def is_report(file: Location) -> bool:
     """
     name = os.path.basename(file.name).lower()
     try:
-        with open_file(file.path) as source:
-            head = source.pread(1024, 0)
-        text = head.decode(detect_encoding(head), "replace")
+        text = _read_beginning(file)
         if name in NAMES:
-            return bool(text.strip("\ufeff \r\n"))
+            return bool(text)
         match = _REPORT_START.match(text)
         if match is None:
             return False
@@ -222,10 +218,9 @@ def explain_unread(file: Location) -> str | None:
     The result is ``None`` if nothing suggests that the file is or contains a report.
     """
     try:
-        with open_file(file.path) as source:
-            head = source.pread(1024, 0)
-        text = head.decode(detect_encoding(head), "replace").strip("\ufeff \r\n")
-        if text[:1] in {"", "{"} or _EMBEDDED_REPORT_START.search(text):
+        text = _read_beginning(file)
+        # A report can follow the output of a shell or of kubectl.
+        if text[:1] in {"", "{"} or _REPORT_START.search(text):
             _read_document(file)  # if this fails, its error is the explanation
             return f"{file.name}: it does not begin like a report. Name the file itself"
         if detect_file_type(file.path) is not None:
@@ -235,6 +230,13 @@ def explain_unread(file: Location) -> str | None:
     except Failure as error:
         return str(error)
     return None
+
+
+def _read_beginning(file: Location) -> str:
+    """Return the first characters of a file, as ``json.loads`` would decode them."""
+    with open_file(file.path) as source:
+        head = source.pread(1024, 0)
+    return head.decode(json.detect_encoding(head), "replace").strip()
 
 
 def read_reports(files: Sequence[Location]) -> Reports:
@@ -296,18 +298,11 @@ def _decode_document(data: bytes) -> _Document:
     if len(data) <= _MAX_BYTES_WITH_LINE_NUMBERS:
         return user_json.decode(data, _Document, _DESCRIPTION)
     try:
-        return msgspec.json.decode(decode_user_text(data), type=_Document)
+        return msgspec.json.decode(data.decode(json.detect_encoding(data)), type=_Document)
+    except UnicodeDecodeError:
+        raise ValueError(NOT_UTF8) from None
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ValueError(f"not {_DESCRIPTION}: {error}") from None
-
-
-def _ends_inside_character(data: bytes) -> bool:
-    decoder = codecs.getincrementaldecoder(detect_encoding(data))("ignore")
-    # The last few characters are enough. Those of UTF-16 and UTF-32 are aligned.
-    tail_start = max(len(data) // 4 - 2, 0) * 4
-    decoder.decode(data[tail_start:])
-    undecoded_bytes, _ = decoder.getstate()
-    return bool(undecoded_bytes)
 
 
 def _read_document(file: Location) -> _Document:
@@ -320,10 +315,6 @@ def _read_document(file: Location) -> _Document:
             raise ValueError(
                 "the file is empty. `cursus-storage` prints no report if it fails; ask for its "
                 "error message, or for the log directory"
-            )
-        if _ends_inside_character(data):
-            raise ValueError(
-                "the file ends too early, in the middle of a character. Ask for the report again"
             )
         if data[:200].translate(None, _BLANK).removeprefix(b"[").startswith(b'{"path":'):
             raise ValueError(

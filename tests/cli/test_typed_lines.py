@@ -4,7 +4,7 @@
 def test_empty_lines_are_skipped_but_counted(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
     text = '\r\n{"value":"Zo\u00eb"}\r\n\r\n{"value":"two"}\r\n\r\n{"value":3}\r\n'
-    sent = cursus("produce", "t", "--jsonl", stdin=text.encode("utf-16"))
+    sent = cursus("produce", "t", "--jsonl", stdin=text.encode("utf-8-sig"))
     assert sent.status == 1
     assert "line 6: Expected" in sent.err
     assert "the first record that the broker has not confirmed is line 6" in sent.err

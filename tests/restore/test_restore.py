@@ -233,9 +233,9 @@ def test_a_changed_file_is_refused_before_anything_is_sent(cursus, client, saved
     assert client.topics() == ("__consumer_offsets",)
 
 
-def test_other_line_ends_and_encodings_are_no_change(cursus, broker, saved):
+def test_other_line_ends_and_a_byte_order_mark_are_no_change(cursus, broker, saved):
     for path in (saved / "orders-0.jsonl", saved / "salvage.json"):
-        path.write_bytes(path.read_bytes().decode().replace("\n", "\r\n").encode("utf-16"))
+        path.write_bytes(path.read_bytes().decode().replace("\n", "\r\n").encode("utf-8-sig"))
     assert "COMPLETELY" in cursus("restore", str(saved), "--execute").err
 
 

@@ -10,17 +10,15 @@ written as a JSON string. Other bytes are written as ``{"base64":"…"}``, so no
 --jsonl`` reads them.
 """
 
-import codecs
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from cursus.formats import utf8
 from cursus.formats.json import base64_text
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
-from cursus.formats.user_text import detect_encoding
 
 
 class Base64(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,7 +53,6 @@ class RecordLine(
 
 _DECODER: Final = msgspec.json.Decoder(RecordLine)
 _ENCODER: Final = msgspec.json.Encoder()
-_ENCODING_ADVICE: Final = "save the file with the encoding UTF-8"
 
 
 def to_json_data(value: bytes) -> Data:
@@ -129,13 +126,13 @@ def make_text_only_decoder(
 
 
 def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
-    """Decode each line of a binary file, as editors and Windows save it. Empty lines give ``None``.
+    """Decode each line of a binary file. Empty lines give ``None``.
 
     The file is read line by line, so it can be a pipe. Raises ``ValueError`` with the line number.
     """
     line_number = 1
     try:
-        for line in _transcode_to_utf8_lines(iter(file)):
+        for line in file:
             decoded: Iterable[RecordLine | None]
             try:
                 decoded = (_DECODER.decode(line),)
@@ -145,47 +142,15 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
             for item in decoded:
                 yield item
                 line_number += 1
-    except UnicodeDecodeError as error:
-        encoding = error.encoding.upper()
-        raise ValueError(
-            f"line {line_number} is not valid {encoding} text; {_ENCODING_ADVICE}"
-        ) from None
     except ValueError as error:
         raise ValueError(f"line {line_number}: {error}") from None
 
 
-def _transcode_to_utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Return the lines of a file in UTF-8. ``pieces`` is the file, split after each LF byte."""
-    first = next(pieces, b"")
-    encoding = detect_encoding(first)
-    if encoding == "UTF-8":
-        return chain([first] if first else [], pieces)
-    return _split_lines(codecs.iterdecode(chain([first], pieces), encoding))
-
-
-def _split_lines(texts: Iterable[str]) -> Iterator[bytes]:
-    """Split at the real line ends. In UTF-16, the byte of a line feed is also in other letters."""
-    line = bytearray()
-    for text in texts:
-        *line_ends, rest = text.encode().split(b"\n")
-        for end in line_ends:
-            yield bytes(line + end)
-            line.clear()
-        line += rest
-    if line:
-        yield bytes(line)
-
-
 def _decode_edited_line(line: bytes) -> RecordLine | None:
     """Decode a line that a person or an editor may have written. A blank one gives ``None``."""
-    # After `cat`, any line can have a byte order mark or the end-of-file character of DOS.
-    text = line.decode().strip("\ufeff\x1a \t")
+    text = utf8.decode(line).strip(" \t")
     if not text:
         return None
-    if "\0" in text:
-        raise ValueError(
-            f"a zero byte shows that the file is binary or mixes encodings; {_ENCODING_ADVICE}"
-        )
     if not (text.startswith("{") and text.endswith("}")):
         raise ValueError('each line must be one whole JSON object, such as {"value":"text"}')
     return decode(text.encode())

@@ -52,6 +52,10 @@ UNPROVEN_RISK: Final = (
     "are from before a truncation"
 )
 
+#: The comma that remains when an operator deletes the last line of a list. It cannot be inside a
+#: string, which has no line ends.
+_TRAILING_COMMA: Final = re.compile(rb",(?=[ \t]*+[\r\n]\s*+[]}])")
+
 _Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -126,8 +130,8 @@ def _format_array(items: Iterable[msgspec.Struct]) -> str:
 
 
 def decode(data: bytes) -> Positions:
-    """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    content = user_json.decode(data, Positions, "a file of positions", allow_trailing_comma=True)
+    """Decode a file from which an operator may have deleted lines. Raises ``ValueError``."""
+    content = user_json.decode(_TRAILING_COMMA.sub(b" ", data), Positions, "a file of positions")
     by_partition: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
         first = by_partition.setdefault((item.group, item.topic, item.partition), item)

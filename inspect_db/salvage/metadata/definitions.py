@@ -12,6 +12,7 @@ existed. The offsets of :func:`list_last_commits` are only for the operator's re
 release is one of the upstream broker whose formats are newer than ours.
 """
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
@@ -29,7 +30,6 @@ from cursus.formats.metadata import later_manifest
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
 from cursus.formats.recovery.salvage_report import LastCommit, SavedGroup
-from cursus.formats.user_text import decode_user_text
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.checks.later_groups import LaterResult
 from cursus.replay.checks.staged_offsets import apply_transactional_offsets, with_staged_offsets
@@ -99,7 +99,8 @@ def _has_damaged_name(entry: dict[str, Any]) -> bool:
 def _decode_reencoded_manifest(evidence: Evidence) -> Sequence[TopicDefinition]:
     """The topics of a manifest that is valid, except that an editor has changed its encoding."""
     with suppress(OSError, ValueError):
-        text = decode_user_text(evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES))
+        data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
+        text = data.decode(json.detect_encoding(data))
         return topic_manifest.decode(text.encode()).definitions
     return ()
 

@@ -110,13 +110,10 @@ def test_a_report_in_a_folder_is_read_or_named(data, capsys, caplog):
     assert named == ["after-a-prompt.txt", "cut.json"]
 
 
-@pytest.mark.parametrize(
-    ("size", "reason"), [(2 << 30, "larger than 1 GiB"), (1 << 30, "is a zero byte")]
-)
-def test_a_large_wrong_file_is_refused_unread(size, reason, tmp_path):
+def test_a_large_wrong_file_is_refused_unread(tmp_path):
     with open(tmp_path / "segment", "wb") as file:
-        file.truncate(size)
-    with pytest.raises(click.UsageError, match=reason):
+        file.truncate(2 << 30)
+    with pytest.raises(click.UsageError, match="segment: the file is larger than 1 GiB"):
         read_file(str(tmp_path / "segment"), lambda _: pytest.fail("the file was read"))
 
 

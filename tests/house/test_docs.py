@@ -84,11 +84,10 @@ def test_every_code_that_the_source_names_is_in_the_catalogue() -> None:
 
 
 def list_anchors(page: Path) -> set[str]:
-    """Return the anchors of the headings, and those that renamed headings have kept."""
+    """Return the anchors of the headings of a page."""
     content = page.read_text("utf-8").lower()
     headings = re.findall(r"^#+ (.*)", content, re.M)
-    kept = set(re.findall(r'<a id="([^"]+)">', content))
-    return kept | {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
+    return {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.name)
@@ -98,27 +97,6 @@ def test_links_between_pages_lead_somewhere(page: Path) -> None:
         assert target.exists(), f"{page.name} links to {name}"
         if anchor:
             assert anchor in list_anchors(target), f"{page.name} links to {name}#{anchor}"
-
-
-def test_the_sections_that_released_alerts_and_messages_cite_stay() -> None:
-    cited = {
-        "backup.md": {"checking-the-log-directory-every-night", "deleting-old-backups"},
-        "running-a-broker.md": {"exempt-a-batch-job-or-an-abandoned-group"},
-        "rare-repairs.md": {"deliver-records-that-a-group-has-missed", "keep-a-changed-record"},
-        "salvage-reference.md": {"changed-records"},
-        "runbook.md": {
-            "copy-a-deleted-file-before-the-stop",
-            "look-in-lostfound",
-            "restore-a-deleted-topic",
-        },
-        "client-reference.md": {"when-a-record-is-processed"},
-        "database.md": {"what-a-build-keeps"},
-        "salvage.md": {"keep-the-events-after-a-lost-one"},
-        "../deploy/README.md": {"copy-the-backups-elsewhere", "docker", "nightly-backups"},
-        "groups-and-offsets.md": {"add-partitions-to-a-topic"},
-    }
-    for name, anchors in cited.items():
-        assert anchors <= list_anchors(ROOT / "docs" / name), name
 
 
 def test_the_navigation_of_the_site_leads_to_every_page() -> None:

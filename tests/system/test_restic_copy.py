@@ -75,7 +75,7 @@ def test_the_step_of_the_upgrade_forgets_only_old_copies_behind_a_link(site):  #
         "(cd large; restic backup . --time '2020-01-02 03:00:00')",
         "(cd series; restic backup . --time '2020-01-10 03:00:00')",
     )
-    page = (ROOT / "docs/upgrading.md").read_text()
+    page = (ROOT / "CHANGELOG.md").read_text()
     follow(site, *(it for it in re.findall(r"(?:\n    .*)+", page) if "restic forget" in it))
     snapshots = json.loads(follow(site, LOG_IN, "restic snapshots --json"))
     assert [it["time"][:10] for it in snapshots] == ["2020-01-01", "2020-01-10"]

@@ -391,7 +391,7 @@ def test_the_guide_for_upgrades_tells_a_false_alarm_from_damage(nights, shop, is
     if is_false_alarm:
         (nights.folder / expand("2")).rename(suspect)
     Path("broker.yaml").write_text(f"log_dir: {shop.log_dir}\n")
-    page = (Path(__file__).parents[3] / "docs" / "upgrading.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "CHANGELOG.md").read_text("utf-8")
     (command,) = re.findall(r'inspect-db verdict "\$\{suspect.*', page)
     for name, path in {"suspect": suspect, "good": good, "config": "broker.yaml"}.items():
         command = command.replace(f"${{{name}:?}}", str(path))

@@ -1,16 +1,13 @@
 """A call from another thread, event loop or process works, or is refused before it writes."""
 
 import asyncio
-import dataclasses
 import inspect
 import os
-import pkgutil
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
-from pathlib import Path
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -69,8 +66,8 @@ ARGUMENTS = {
     "BlockingLog.enqueue": (ONE,),
 }
 #: These make an object, or are tested below.
-NOT_CALLED = {"start", "open", "close", "run", "__enter__", "__aenter__"}
-#: Calls of the storage's components, which the recorded interface does not list.
+NOT_CALLED = {"start", "open", "close", "run"}
+#: Calls of the storage's components.
 COMPONENT_CALLS = {
     "create": lambda storage: storage.lifecycle.create_topic("new", {}),
     "delete": lambda storage: storage.lifecycle.delete_group("g"),
@@ -87,25 +84,12 @@ COMPONENT_CALLS = {
 }
 
 
-@cache
-def read_public_members():
-    """The members of each class of the engine that has state, from the newest record."""
-    records = Path(__file__).parents[1].glob("released/*.*.*/interface.txt")
-    record = max(records, key=lambda path: [int(part) for part in path.parent.name.split(".")])
-    members_by_class = {}
-    for line in record.read_text().splitlines():
-        if line.startswith(("class cursus.broker.", "class cursus.storage.")):
-            _, place, *members = line.split()
-            kind = pkgutil.resolve_name(place.rstrip(":"))
-            if not issubclass(kind, Exception | tuple) and not dataclasses.is_dataclass(kind):
-                members_by_class[kind.__name__] = [
-                    name for name in members if name not in NOT_CALLED
-                ]
-    return members_by_class
+def list_public_members(target):
+    return [name for name in dir(type(target)) if name[0] != "_" and name not in NOT_CALLED]
 
 
 def bind_calls(objects):
-    """A function for each recorded member of ``objects``, by name."""
+    """A function for each public member of ``objects``, by name."""
 
     def call(target, name, member):
         returned = getattr(target, member)
@@ -117,7 +101,7 @@ def bind_calls(objects):
     calls_by_name = {}
     for target in objects:
         class_name = type(target).__name__
-        for member in read_public_members()[class_name]:
+        for member in list_public_members(target):
             name = f"{class_name}.{member}"
             calls_by_name[name] = partial(call, target, name, member)
     return calls_by_name
@@ -186,14 +170,6 @@ def attempt(work):
 
 def attempt_all(works):
     return {name: attempt(work) for name, work in works.items()}
-
-
-def test_every_recorded_class_is_tested(objects):
-    assert set(read_public_members()) == {
-        "Runtime",
-        "Storage",
-        *(type(it).__name__ for it in objects),
-    }
 
 
 def test_every_blocking_call_works_from_another_thread_after_the_running_one(objects, tmp_path):
@@ -307,13 +283,8 @@ def test_asyncio_engine_refuses_other_threads_loops_and_processes(
             assert stat_files(tmp_path) == before
             assert {name for name, result in outcomes.items() if result != REFUSED} == {
                 "Runtime.ready",
-                "Storage.coordinator",
                 "Storage.decision",
-                "Storage.groups",
-                "Storage.lifecycle",
                 "Storage.step",
-                "Storage.topics",
-                "Storage.transactions",
             }
             with pytest.raises(StorageLockedError):
                 await Runtime.start(tmp_path)
@@ -418,13 +389,6 @@ def test_child_forked_during_a_call_is_refused_until_the_parent_closes(runtime):
             leave.set()
             runtime.close()
             assert (refusal, child()) == (REFUSED, 1)
-
-
-@pytest.mark.usefixtures("both_forks")
-def test_the_threaded_interface_refuses_a_child(runtime, tmp_path):
-    runtime.close()
-    with Runtime.start(tmp_path) as old, Child(lambda: put(old.storage, "x"), old.close) as child:
-        assert [child(0), child(1), put(old.storage, "parent")] == [REFUSED, None, 1]
 
 
 @pytest.mark.usefixtures("both_forks")

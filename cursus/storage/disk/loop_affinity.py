@@ -11,7 +11,6 @@ Source: docs/design.md, principle 12.
 import asyncio
 from asyncio import _get_running_loop
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any
 
 from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
@@ -56,13 +55,10 @@ def is_on_loop(loop: Any, executor: object) -> bool:
         detect_fork()
     if type(executor) is ProcessBoundExecutor and executor.fork_count != _fork_count:
         return False
-    # Up to Python 3.11, asking for the running loop is a system call. Only uvloop needs that.
-    if getattr(loop, "_thread_id", None) == get_ident():
+    if _get_running_loop() is loop:
         return True
     engine_lock = getattr(loop, "engine_lock", None)
-    if engine_lock is not None:
-        return bool(engine_lock.is_held_by_caller())
-    return _get_running_loop() is loop
+    return engine_lock is not None and engine_lock.is_held_by_caller()
 
 
 def require_engine_loop(loop: asyncio.AbstractEventLoop, executor: object) -> None:

@@ -45,6 +45,7 @@ from cursus.formats.arguments import argument_error, read_integer
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
 from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
+from cursus.host.tasks import start_task
 from cursus.storage.disk.executor import Executor, await_shielded, run_job
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError, reason
@@ -73,7 +74,7 @@ class StepQueue:
         if self._closed:
             raise StoreError("storage_closed")
         require_engine_loop(self._loop, self._executor)
-        task = self._loop.create_task(self._run_after(self._last_task, work))
+        task = start_task(self._run_after(self._last_task, work), self._loop)
         self._last_task = task
         return await await_shielded(task)
 

@@ -41,6 +41,7 @@ from cursus.broker.topics import Topics, find_segment_ends
 from cursus.catalogue.findings import Step
 from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record, require_bytes_fields
+from cursus.host.tasks import start_task
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
 from cursus.replay.retention_rules import ActiveLog
@@ -451,7 +452,7 @@ class Storage:
         if at_once == 1:
             await write_remaining()
         else:  # the writers share the iterator
-            await asyncio.gather(*(write_remaining() for _ in range(at_once)))
+            await asyncio.gather(*(start_task(write_remaining()) for _ in range(at_once)))
         return warnings
 
     # -- closing ---------------------------------------------------------------------------
@@ -509,7 +510,7 @@ class Storage:
         closing = [partition.close() for partition in topics.used if not partition.close_if_idle()]
         if self._journal is not None:
             closing.append(self._journal.close())
-        for error in await asyncio.gather(*closing, return_exceptions=True):
+        for error in await asyncio.gather(*map(start_task, closing), return_exceptions=True):
             if error is not None:
                 raise error
 

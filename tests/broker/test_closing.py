@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from support.eager_tasks import also_with_eager_tasks
 from support.open_files import list_open_files
 
 from cursus import layout
@@ -140,6 +141,7 @@ def test_a_closed_storage_refuses_and_touches_no_file(tmp_path: Path, name: str)
         assert after.storage is not None, after.diagnostics
 
 
+@also_with_eager_tasks
 def test_a_closed_storage_leaves_the_one_that_came_behind_it_alone(tmp_path: Path) -> None:
     storage, runtime = closed(tmp_path)
     with BlockingRuntime.start(str(tmp_path)) as behind:
@@ -231,6 +233,7 @@ def test_what_runs_into_the_closing_is_done_or_refused_and_leaves_nothing_open(
             assert created <= set(after.storage.topics)
 
 
+@also_with_eager_tasks
 def test_closing_twice_at_once_ends_once(tmp_path: Path) -> None:
     async def close_twice() -> None:
         runtime = await Runtime.start(str(tmp_path))

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.eager_tasks import also_with_eager_tasks
 from support.upkeep_help import (
     CHECKPOINT,
     COMPACTS,
@@ -26,6 +27,7 @@ from cursus.storage.errors import StoreError
 # -- checkpoints -------------------------------------------------------------------------------
 
 
+@also_with_eager_tasks
 def test_a_checkpoint_is_written_when_its_time_has_come(tmp_path: Path) -> None:
     world = ManualMachine()
     with store(tmp_path, world) as running:
@@ -56,6 +58,7 @@ def test_a_store_that_stands_still_writes_nothing(tmp_path: Path) -> None:
         assert touched == {"partition_2", "orders"}
 
 
+@also_with_eager_tasks
 def test_a_checkpoint_that_cannot_be_written_is_known_and_comes_again(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -212,6 +215,7 @@ def test_a_compaction_that_fails_leaves_data_as_they_are_and_others_go_on(tmp_pa
         assert running.upkeep.failures == {}
 
 
+@also_with_eager_tasks
 def test_a_segment_that_is_old_is_rolled_and_an_empty_one_is_not(tmp_path: Path) -> None:
     world = ManualMachine()
     settings = replace(SETTINGS, log=replace(SMALL, log_segment_roll_ms=90_000))

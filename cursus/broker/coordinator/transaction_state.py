@@ -36,6 +36,7 @@ from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
 from cursus.formats.segment import control_record
 from cursus.formats.timestamps import TimestampClock
+from cursus.host.tasks import start_task
 from cursus.replay.changes.commit import (
     CommitPlanner,
     LogContents,
@@ -229,7 +230,7 @@ class Transactions:
         key = (transactional_id, transaction.epoch)
         task = self._commit_tasks.get(key)
         if task is None:
-            task = asyncio.get_running_loop().create_task(self._finish(transactional_id))
+            task = start_task(self._finish(transactional_id))
             self._commit_tasks[key] = task
             task.add_done_callback(lambda _: self._commit_tasks.pop(key, None))
         return await await_shielded(task)

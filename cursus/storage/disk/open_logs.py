@@ -10,6 +10,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Final, Protocol
 
+from cursus.host.tasks import start_task
 from cursus.storage.disk import descriptors
 
 #: Descriptors that are left to a program that embeds the storage.
@@ -68,7 +69,7 @@ class OpenLogs:
         """Start a task that closes the files of ``log``."""
         if log is not None:
             self.mark_closed(log)
-            task = self._loop.create_task(log.release_files())
+            task = start_task(log.release_files(), self._loop)
             self._tasks.add(task)
             task.add_done_callback(self._on_evicted)
 

@@ -33,11 +33,10 @@ from typing import Final
 from cursus import layout
 from cursus.console.display import safe_text
 from cursus.console.name_lists import join_first
-from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from cursus.host.system import UNIX, require_unix
 from inspect_db.failure import Failure, MachineFailure
-from inspect_db.sources import cases, folders, split_archives
+from inspect_db.sources import cases, folders
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
 
@@ -55,7 +54,6 @@ __all__ = [
 UserPaths = str | Sequence[str]
 #: A zip from a ticket system often contains the tarball that somebody has attached.
 MAX_NESTING: Final = 2
-_MAX_FILES_CHECKED_FOR_SPLIT: Final = 20
 _SAVE_TO_FILE_ADVICE: Final = "Save the data to a file (COMMAND > FILE), and name that file"
 
 
@@ -86,7 +84,6 @@ def _open_reports(candidates: Sequence[Candidate]) -> Source:
     """Combine several paths, which must all be JSON reports."""
     locations = [candidate.location for candidate in candidates]
     for location in locations:
-        _refuse_split_part(location)
         if os.path.isdir(location.path) or _detect_type(location) not in {"json", None}:
             raise Failure(
                 f"{location.name} is not a JSON report. Only reports of "
@@ -156,14 +153,14 @@ def _recognise_source(candidate: Candidate, stack: ExitStack) -> Source:
         return folders.source_from_reports([location], candidate.archive)
     if kind == "database":
         raise Failure(f"{location.name} is a database. Unpack it first")
-    _refuse_split_part(location)
     if kind is not None:
         raise Failure(f"{location.name} is a {kind} archive. Unpack it first, or use tar or zip")
     if not os.path.getsize(location.path):
         raise Failure(f"{location.name} is an empty file")
     raise Failure(
         f"{location.name} is not a database made by `inspect-db build`, a log directory, a tar or "
-        "zip archive, or a JSON report. `inspect-db dump` decodes one file of a log directory"
+        "zip archive, or a JSON report. `inspect-db dump` decodes one file of a log directory. "
+        "If this is a part of an archive that `split` has cut, join the parts with cat"
     )
 
 
@@ -211,17 +208,6 @@ def _raise_specific_error(candidate: Candidate) -> None:
             )
         if reason := _describe_skipped_member(candidate):
             raise Failure(f"{candidate.archive} has no log directory, but {reason}")
-    with suppress(OSError):
-        for name in sorted(names_in(candidate.location.path))[:_MAX_FILES_CHECKED_FOR_SPLIT]:
-            file = candidate.join(name).location
-            if _is_archive(file.path):
-                _refuse_split_part(file)
-
-
-def _refuse_split_part(file: Location) -> None:
-    """Raise :class:`Failure` with advice if ``file`` is one part of a split archive."""
-    if advice := split_archives.advise_on_joining(file):
-        raise Failure(f"{file.name} {advice}") from None
 
 
 def _refuse_pipe(user_path: str) -> None:
@@ -278,11 +264,7 @@ def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
         message = f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR"
         raise MachineFailure(message) from None
     archive_format = str(_detect_type(location))
-    try:
-        unpacked = archives.unpack(location.path, location.name, archive_format, root)
-    except Failure:
-        _refuse_split_part(location)
-        raise
+    unpacked = archives.unpack(location.path, location.name, archive_format, root)
     if archive_format == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
         logging.getLogger("inspect_db.sources").warning(

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import time
 
 import pytest
@@ -167,35 +168,26 @@ def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
     )
 
 
-@pytest.mark.parametrize("split", ["-n 3 whole 'my parts/x.tgz.'", "-d -b 9000 whole 'my parts/x'"])
-def test_the_advice_for_split_parts_gives_the_archive(split, data):
-    shell(f"tar -Sczf whole data; mkdir 'my parts'; split {split}")
-    parts = sorted(map(str, (data.parent / "my parts").iterdir()))
-    named = ([parts[0]], [parts[1]], parts, ["my parts"])
-    (command,) = {catch_refusal(*names).partition("name the new file: ")[2] for names in named}
-    shell(command)
-    assert (data.parent / "joined").read_bytes() == (data.parent / "whole").read_bytes()
+def test_too_little_memory_for_a_long_window_is_not_called_damage():
+    shell("tar -Sc data | zstd --long=31 > sent")
+    command = f"ulimit -v 1500000; {sys.executable} -m inspect_db verdict sent"
+    done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
+    assert "sent needs more memory" in done.stderr
 
 
-@pytest.mark.parametrize(("digits", "count"), [("-d", 120), ("-x", 20), ("-x", 250), ("", 660)])
-def test_the_advice_names_all_parts_when_the_counter_grows(digits, count, data):
-    whole = data.parent / "whole"
-    shell("seq 400000 > data/filler; tar -Scf whole data; mkdir parts")
-    shell(f"split {digits} -b {whole.stat().st_size // count} whole parts/x.")
-    parts = sorted((data.parent / "parts").iterdir())
-    (message,) = {
-        catch_refusal(str(it)).partition(" is one of ")[2] for it in (parts[0], parts[-1])
-    }
-    assert message.startswith(f"{len(parts)} parts of an archive. Join")
-    shell(message.partition("name the new file: ")[2])
-    assert (data.parent / "joined").read_bytes() == whole.read_bytes()
-    parts[-2].unlink()
-    assert f"the part {parts[-2].name} is missing" in catch_refusal(str(parts[0]))
-
-
-def test_numbered_archives_are_not_parts():
-    shell("tar -Sc data | zstd > whole; head -c 5000 whole | tee day1 > day2")
-    assert "ends too early" in catch_refusal("day1")
+@pytest.mark.parametrize("compress", ["cat", "gzip", "zstd"])
+def test_the_parts_of_a_split_archive_are_refused_until_they_are_joined(compress, data):
+    shell(f"tar -Sc data | {compress} > whole; mkdir parts; split -n 3 whole parts/x.tar.")
+    shell("tar -cf sent parts")
+    parts = ["parts/x.tar.aa", "parts/x.tar.ab", "parts/x.tar.ac"]
+    for name in (*parts, "sent"):
+        assert re.search("join (them|the parts) with cat", catch_refusal(name))
+    assert "Only reports" in catch_refusal(*parts)
+    assert "not a log directory" in catch_refusal("parts")
+    shell("cat parts/x.tar.aa parts/x.tar.ac > gap; cat parts/* > joined")
+    assert "Ask for the archive again" in catch_refusal("gap")
+    with sources.open_source("joined") as source:
+        assert read_all_files(data.parent / source.location.path) == read_all_files(data)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """An archive gives the answers of the log directory in it, or a refusal."""
 
 import gzip
+import importlib
 import json
 import os
 import shutil
@@ -13,7 +14,6 @@ from support import database_help as help_
 from support.sent_evidence import CAPTURES, INNER, private, run_inspector, write_tar, write_zip
 
 import inspect_db
-from cursus.evidence.fs import decompress
 from cursus.formats import timestamps
 from inspect_db import sources
 from inspect_db.check import judgement
@@ -90,7 +90,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
     data = write_tar(tmp_path / "plain", {".": folder}).read_bytes()
     if form != "tar":
         module = {"gz": "gzip", "bz2": "bz2", "xz": "lzma", "zst": "zstd"}[form]
-        data = getattr(decompress, module).compress(data)
+        data = importlib.import_module(f"compression.{module}").compress(data)
     archive_path = tmp_path / "attachment"
     archive_path.write_bytes(data)
     assert judgement.judge(str(archive_path)).findings == judgement.judge(str(folder)).findings

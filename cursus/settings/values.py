@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from cursus.formats.arguments import to_flag
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.units import DURATIONS, parse_amount
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
 from cursus.settings.table import (
@@ -33,7 +34,8 @@ from cursus.settings.table import (
 
 PERMISSIONS: Final = ("admin", "topic.read", "topic.write", "group", "transaction", "*")
 
-_HOURS_PER_UNIT: Final = {"h": 1, "d": 24, "w": 168}
+#: Shorter units are left out, because "60m" may mean months, and would then delete records early.
+_RETENTION_UNITS: Final = {name: ms for name, ms in DURATIONS.items() if ms >= DURATIONS["hour"]}
 
 
 @contextmanager
@@ -130,11 +132,10 @@ def _parse_integer(text: str) -> int:
 
 
 def _parse_hours(text: str) -> int:
-    if match := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
-        amount, unit = match.groups()
-        return int(amount) * _HOURS_PER_UNIT[unit[0]]
+    # In many countries, 1.500d is 1,500 days.
+    hours = None if "." in text else parse_amount(text, _RETENTION_UNITS, "hours")
     try:
-        return _parse_integer(text)
+        return _parse_integer(text if hours is None else str(hours))
     except ConfigError:
         advice = SAFETY_SETTINGS["log_retention_hours"]
         raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {advice}") from None

@@ -25,7 +25,7 @@ from cursus.replay.interfaces import Evidence
 
 _DATA: Final = frozenset({FileClass.AUTHORITATIVE, FileClass.CLIENT_DATA})
 _MAX_REPORT_BYTES: Final = 256 << 20
-#: Errors for a missing report, as with a backup, or for fields that earlier releases omitted.
+#: Errors for a missing report, as with a backup, or for a report that lacks a field.
 _REPORT_ERRORS: Final = (
     OSError,
     ValueError,
@@ -93,7 +93,7 @@ def lists_all_access_risks(new_dir: str) -> bool:
 
 
 def _derive_risks(report: dict[str, Any]) -> list[dict[str, object]]:
-    """Build the field ``access`` for a report from before 0.5.0.
+    """Build the field ``access`` for a report that lacks it.
 
     Such a report lists only the topics whose settings the recovery had to guess.
     """

@@ -182,7 +182,7 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
             "IDs, payload digests, append times, leader epochs or topic instances"
         )
     yield from (f"never stored: {text}" for text in report.never_stored)
-    # These are matters that the old release kept no record of.
+    # The storage is in an older format of upstream, which has no record of these matters.
     yield from report.old_format_limits
     if deleted := sum(item.from_deleted for item in report.partitions):
         yield (
@@ -224,8 +224,8 @@ class _Planner:
         self._logs: dict[str, list[SavedLog]] = defaultdict(list)
         for log in salvage.logs:
             self._logs[log.topic].append(log)
-        # The report wins over the expectations. Older releases could write a single topic there for
-        # a group that reads a pattern.
+        # The report wins over the expectations. A stored file of expectations may name a single
+        # topic for a group that reads a pattern.
         self._groups = {
             **{
                 group.group: SavedGroup(

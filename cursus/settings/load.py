@@ -214,7 +214,7 @@ def _correct_value(key: str, value: Any, warnings: list[str]) -> Any:
     if key in _PATHS and effective.startswith("~"):
         if not os.path.lexists(effective):
             return os.path.expanduser(effective)
-        # A release that did not expand ~ has stored its data there.
+        # The data may be in a directory that is literally named ~, and must not seem lost.
         warnings.append(f"{key}: {os.path.abspath(effective)} exists, so ~ is not expanded")
     return effective
 

@@ -177,7 +177,7 @@ def count_loss(
     salvaged = _preview_salvage(directory, log, loss)
 
     # If an index or a committed offset shows that the log was longer, the difference is a hole. An
-    # offset index does not count, because earlier releases wrote it before the sync. A group's
+    # offset index does not count, because it may have been written before the sync. A group's
     # commit can be from before a truncation, so the offsets that only it shows may have been empty.
     implied_log_end = log.find_implied_end()
     indexed_end = log.find_implied_end(groups=False).offset

@@ -82,7 +82,7 @@ def _name_passed_groups(result: RecoveryReport) -> Iterator[str]:
 
 def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
     """Yield a warning for each risk that comes from lost or changed topic settings."""
-    # Reports of earlier releases have no field ``access``.
+    # A stored report may lack the field ``access``.
     unknown_topics = (name for it in result.missing if it.kind == "settings" for name in it.details)
     risks = result.access or [
         access_risks.Risk(name, "unknown_settings", open=name in result.open_topics)

@@ -58,7 +58,7 @@ class IncompleteTransaction(msgspec.Struct, frozen=True, kw_only=True):
     consumer_offsets: tuple[ConsumerOffset, ...] = ()
 
 
-#: The list for storage that was not examined, and in the reports and databases of older releases.
+#: The list for storage that was not examined, and for a report or database that lacks the list.
 NOT_EXAMINED: Final = (IncompleteTransaction(certainty="unknown"),)
 
 

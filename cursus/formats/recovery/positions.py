@@ -16,8 +16,8 @@ of each group's next record to this file.
 groups have no positions, the field ``unknown`` has the reason for each of them.
 
 ``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
-each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
-earlier lack this field.
+each partition; :func:`cursus.restore.source.digest_of` defines the digest. A stored file may
+lack this field.
 
 ``positions.json`` has only *exact* positions: those that are provably a group's last commit. If
 that commit is lost, an earlier one may survive, for example in a backup. It goes into a *dated*
@@ -25,8 +25,7 @@ file of the same format, such as ``positions-2026-09-15.json``. A group that sta
 some records twice, but skips none.
 
 ``inspect-db recover --commit-offsets`` lists the positions that it has committed itself in
-``committed-positions.json``, again in this format. The other files stay as they are without that
-option, so that every release can read them.
+``committed-positions.json``, again in this format. That option does not change the other files.
 """
 
 import json

@@ -89,7 +89,7 @@ class ChangedRecord(msgspec.Struct, frozen=True):
     """A record that does not match its checksum.
 
     ``origin`` is the backup or the journal whose copy matches, and was saved instead. Without one,
-    the offset is a ``damaged`` gap, because earlier releases cannot read another reason.
+    the offset is also listed as a gap, with the reason ``damaged``.
     """
 
     offset: int
@@ -192,7 +192,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     lost_log_end: int | None = None
     changed: tuple[ChangedRecord, ...] = ()
     #: The first and last offset of each range whose records had no checksum where they were found.
-    #: It is ``None`` in the report of an earlier release, which has checked nothing.
+    #: A stored report may lack the field. It is then ``None``, and no record was checked.
     unchecked: tuple[tuple[int, int], ...] | None = None
 
     @property
@@ -297,7 +297,7 @@ class DatedPositions(msgspec.Struct, frozen=True):
 class LastCommit(msgspec.Struct, frozen=True):
     """The last readable commit of a group. It informs the operator, and is not restored.
 
-    ``versioned`` is false for the consumer metadata of releases before 14 August 2026.
+    ``versioned`` is false for the consumer metadata of upstream before 14 August 2026.
     """
 
     group: str
@@ -317,7 +317,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     complete: bool
-    #: The values of ``--topic``, with commas between them. Every release reads ``None`` as "all".
+    #: The values of ``--topic``, with commas between them. ``None`` means all topics.
     only_topic: str | None
     #: The signs that a later release wrote the storage.
     later_release: tuple[str, ...]
@@ -360,7 +360,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     #: The records of ``__consumer_offsets`` that differ from a backup.
     group_differences: tuple[Difference, ...] = ()
     incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
-    #: It is ``None`` in the report of an earlier release.
+    #: A stored report may lack the field. It is then ``None``, which means unknown.
     passed_records: tuple[PassedRange, ...] | None = None
 
     @property

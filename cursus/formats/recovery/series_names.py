@@ -1,6 +1,6 @@
 """The names of the backups of a series, which say when each was made and whether it is good.
 
-The names are a stored format: the systemd units of earlier releases write and read them too.
+The names are a stored format: existing series have them, and installed systemd units read them.
 """
 
 import re

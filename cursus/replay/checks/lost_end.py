@@ -47,7 +47,7 @@ MAX_LOST_OFFSETS: Final = 1 << 32
 class KnownEnd(NamedTuple):
     """A log end offset that ``source``, an index or a group's commit, implies.
 
-    ``synced`` is false for an offset index, which releases before 0.15.0 wrote before the sync.
+    ``synced`` is false for an offset index, which may have been written before the sync.
 
     An offset ``of_group`` proves no record, because it can be from before a truncation.
     """

@@ -1,4 +1,4 @@
-"""Decode Base64 in the same way on every version of Python."""
+"""Decode the Base64 in stored JSON."""
 
 import base64
 
@@ -6,8 +6,8 @@ import base64
 def decode(text: str) -> bytes:
     """Decode Base64. Raises ``ValueError`` for missing padding or characters outside the alphabet.
 
-    Python 3.11 ignores padding after a complete group of four characters, and later versions refuse
-    it. It is ignored here, so that a file does not become invalid through an upgrade of Python.
+    Unlike the ``base64`` module, this ignores padding after a complete group of four characters. A
+    stored journal, case or file of records that has such padding must stay readable.
     """
     digits = text.rstrip("=")
     try:

@@ -27,7 +27,7 @@ import msgspec
 
 from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
-from cursus.formats.json.syntax_errors import normalize_error
+from cursus.formats.json import syntax_errors
 
 MAX_DEPTH: Final = 64
 INT64: Final = (-(2**63), 2**63 - 1)
@@ -149,9 +149,8 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
     try:
         value, characters_read = decoder.raw_decode(text)
     except json.JSONDecodeError as error:
-        syntax_error = normalize_error(error)
-        position = start + len(text[: syntax_error.position].encode("utf-8"))
-        raise JsonError("syntax", syntax_error.message, position) from None
+        message, index = syntax_errors.locate(error)
+        raise JsonError("syntax", message, start + len(text[:index].encode("utf-8"))) from None
     except _DuplicateKeyError:
         raise _duplicate_key_error(data, start) from None
     except _NanOrInfinityError as error:

@@ -1,4 +1,4 @@
-"""The same texts are Base64 on every version of Python."""
+"""Base64 is strict, apart from the surplus padding that a stored file may have."""
 
 import pytest
 

@@ -6,21 +6,21 @@ import enum
 import json
 import sys
 import typing
-from pathlib import Path
+from inspect import getmembers, isclass
 from pkgutil import resolve_name
 
 import msgspec
 import pytest
-from record_interface import read
 from support.broker_process import BrokerProcess
 from support.client_programs import python, read_records
 from support.forks import FROM_C
 
+import cursus
+import cursus.client as aio
 from client.help import run
 from client.visiting import RECIPES, WAITING, topic_for
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 
-RELEASED = Path(__file__).parent.parent / "stored"
 ASYNC = {name for name in RECIPES if "Async" in name or name.startswith("cursus.client:")}
 #: Their state would be lost with their connections.
 STATEFUL = {"cursus.client:Consumer", "cursus:AsyncConsumer", "cursus.client:Transaction"}
@@ -72,15 +72,12 @@ def is_value(kind):
     return issubclass(kind, values) or dataclasses.is_dataclass(kind) or typing.is_typeddict(kind)
 
 
-def test_every_released_class_of_the_clients_has_a_recipe():
-    subjects = {subject for path in RELEASED.glob("*/interface.txt") for subject in read(path)}
-    places = ("class cursus:", "class cursus.client:", "class cursus.client.sync:")
-    classes = {
-        resolve_name(item.removeprefix("class ")) for item in subjects if item.startswith(places)
-    }
+def test_every_public_class_of_the_clients_has_a_recipe():
+    exported = [getattr(module, name) for module in (cursus, aio) for name in module.__all__]
+    classes = {item for item in exported if isinstance(item, type)}
+    classes |= {item for _, item in getmembers(sync, isclass) if item.__module__ == sync.__name__}
     missing = {kind for kind in classes if not is_value(kind)} - set(map(resolve_name, RECIPES))
-    # The first has only counters, and the second is the thread of each client without asyncio.
-    assert {kind.__name__ for kind in missing} == {"ClientMetrics", "Portal"}
+    assert missing == {cursus.ClientMetrics}  # it has only counters
 
 
 VISIT = "import runpy; runpy.run_module('client.visiting', run_name='__main__')"

@@ -8,9 +8,8 @@ All committed offsets are read before the ends of the logs, so that no lag is ne
 committed offset is still beyond the end of its log, there is a warning, and the lag is ``None``.
 """
 
-import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +20,7 @@ from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.topic_pattern import is_pattern
+from cursus.host.tasks import start_task
 
 if TYPE_CHECKING:
     from cursus.client import Client, GroupStatus
@@ -32,10 +32,10 @@ _TOPIC_GONE: Final = "the topic was deleted or truncated"
 
 
 def _share_results[Result](
-    call: Callable[..., Awaitable[Result]],
+    call: Callable[..., Coroutine[Any, Any, Result]],
 ) -> Callable[..., Awaitable[Result]]:
     """Let all calls with the same arguments share one request, even if they run concurrently."""
-    return cache(lambda *arguments: asyncio.ensure_future(call(*arguments)))
+    return cache(lambda *arguments: start_task(call(*arguments)))
 
 
 class _LagReader:

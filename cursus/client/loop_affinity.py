@@ -14,13 +14,12 @@ A program can also fork inside a coroutine to become a daemon: the parent exits,
 running the same loop. Such a child may go on using all objects, including the pinned ones.
 """
 
-import _thread
 import asyncio
 import os
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
@@ -30,28 +29,6 @@ from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_EXIT_SECONDS: Final = 0.5
 _NO_LOOP = sentinel("_NO_LOOP")
-
-
-class ThreadMarker(Protocol):
-    """Lets the producer check for each record that it is still called from the same thread.
-
-    A marker is an ``RLock`` that the thread holds for ever. Asking the lock whether the caller owns
-    it takes a quarter of the time of comparing ``get_ident()``.
-    """
-
-    def _is_owned(self) -> bool:
-        """Is the caller running in the marked thread?"""
-
-
-#: A marker that matches no thread, because nobody holds its lock.
-NO_THREAD: Final = cast(ThreadMarker, _thread.RLock())
-
-
-def mark_current_thread() -> ThreadMarker:
-    """Return a marker for the running thread, which is a lock that this thread holds."""
-    lock = _thread.RLock()
-    lock.acquire()
-    return cast(ThreadMarker, lock)
 
 
 class Migration(NamedTuple):

@@ -23,6 +23,7 @@ from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.loop_affinity import forked_error
 from cursus.host.system import UNIX, call_after_fork, detect_fork
+from cursus.host.tasks import start_task
 
 log = logging.getLogger("cursus.client")
 _THREAD_NAME: Final = "cursus-client"
@@ -49,7 +50,7 @@ class _Call[Result]:
         return self._task is not None
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._work)
+        self._task = start_task(self._work)
         self._task.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[Result]) -> None:

@@ -34,6 +34,7 @@ from cursus.console.terminal import format_quantity
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.event_order import MERGE_EVENTS_ADVICE
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
+from cursus.host.tasks import start_task
 from cursus.restore import columns
 from cursus.restore.columns import Digests, Fields
 from cursus.restore.source import Block, Content, Progress, RestoreError, Row, SavedLog
@@ -166,7 +167,7 @@ async def send(
     batches = _batches_after(log.read_sendable_blocks(), on_broker.end, digests)
     batch = next(batches, None)
     while batch is not None:
-        store_task = asyncio.ensure_future(_store_batch(client, connection, log, on_broker, batch))
+        store_task = start_task(_store_batch(client, connection, log, on_broker, batch))
         try:
             progress("sending", len(batch["payload"]))
             await asyncio.sleep(0)  # the broker stores this batch while the next one is read

@@ -25,8 +25,6 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import length_hint
 from sys import exception
-from types import CoroutineType
-from typing import Any
 
 from cursus.client import introspection
 from cursus.client.batches import Record
@@ -34,6 +32,9 @@ from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, 
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
 from cursus.formats.arguments import to_number
+
+#: ``None`` would match ``current_task()`` in a callback of the loop.
+_NO_TASK = sentinel("_NO_TASK")
 
 
 class Cursor:
@@ -50,7 +51,7 @@ class Cursor:
     __slots__ = (
         "_reader",
         "commit_tracker",
-        "iterating_coroutine",
+        "iterating_task",
         "next_clock_position",
         "partition_state",
         "unprocessed_partition",
@@ -61,9 +62,8 @@ class Cursor:
         self.partition_state: PartitionState | None = None
         #: The partition of the unprocessed records, or ``None`` if there are none.
         self.unprocessed_partition: PartitionState | None = None
-        #: The coroutine of the task that reads with ``async for``. While it is running, the
-        #: consumer knows that the reader has not changed, and bypasses :meth:`take` for speed.
-        self.iterating_coroutine: CoroutineType[Any, Any, Any] | None = None
+        #: The task that reads with ``async for``. Its next reads bypass :meth:`take` for speed.
+        self.iterating_task: object = _NO_TASK
         #: Where ``async for`` next checks whether it must let the event loop run.
         self.next_clock_position = 0
         self.commit_tracker = CommitTracker(
@@ -150,7 +150,7 @@ class Cursor:
         self.request_more(reader)
         if not (self.has_records and self.commit_tracker.set_reader(reader)):
             return False
-        self.iterating_coroutine = None
+        self.iterating_task = _NO_TASK
         self._reader = reader
         return True
 

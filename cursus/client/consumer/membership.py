@@ -36,6 +36,7 @@ from cursus.client.errors import (
 from cursus.client.network import responses
 from cursus.client.network.requests import LazyConnection, resolve_name, run_pipelined
 from cursus.client.network.responses import Assignment, GroupStatus
+from cursus.host.tasks import start_task
 from cursus.wire.arguments import (
     EXPIRED_FIELD,
     HANDOVER_FIELD,
@@ -180,7 +181,7 @@ class Membership:
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a task for as long as the membership lasts. If it ends, the membership fails."""
-        self._tasks.append(asyncio.ensure_future(work))
+        self._tasks.append(start_task(work))
         self._tasks[-1].add_done_callback(self._on_task_done)
 
     def rejoin(self) -> None:

@@ -16,6 +16,7 @@ from cursus.client.errors import CursusError
 from cursus.client.loop_affinity import cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.requests import LazyConnection, encode_command
+from cursus.host.tasks import start_task
 from cursus.wire.frame import Command
 
 #: Maximum number of fetch responses that are in transit or waiting for the application.
@@ -60,7 +61,7 @@ class SharedFetcher:
         wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters[wakeup] = _Waiter(partition, offset)
         if self._task is None or self._task.done():
-            self._task = asyncio.ensure_future(self._poll_end_offsets())
+            self._task = start_task(self._poll_end_offsets())
         try:
             await asyncio.wait([wakeup], timeout=seconds)
         finally:

@@ -35,6 +35,7 @@ from cursus.client.network.enum_names import (
 )
 from cursus.formats.arguments import read_seconds, warn_of_addresses, warn_of_raw_bytes
 from cursus.formats.enum_names import enum_text, old_name
+from cursus.host.tasks import start_task
 from cursus.wire.arguments import PROBE_FIELD, command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.errors import WireError
@@ -115,7 +116,7 @@ class LazyConnection:
             self._connecting is None
             or self._connecting.get_loop() is not self._client._affinity.loop
         ):
-            self._connecting = asyncio.ensure_future(self._client.connect(deadline))
+            self._connecting = start_task(self._client.connect(deadline))
             self._connecting.add_done_callback(self._on_connected)
         task = self._connecting
         try:
@@ -284,9 +285,7 @@ async def run_pipelined[Item, Result](
         return [await call(items[0])]
     results: list[Result] = []
     for start in range(0, len(items), _MAX_PIPELINED):
-        tasks = [
-            asyncio.ensure_future(call(item)) for item in items[start : start + _MAX_PIPELINED]
-        ]
+        tasks = [start_task(call(item)) for item in items[start : start + _MAX_PIPELINED]]
         try:
             results += await asyncio.gather(*tasks)
         except BaseException:

@@ -8,7 +8,8 @@ call. Such a *wrapper* acts for the task that awaits it, so the call belongs to 
 For example, in ``await shield(producer.put(...))``, a temporary task runs the ``put()``. If the
 record is lost, the ``flush()`` of the awaiting task must raise the error. So the caller is the pair
 of both tasks. A context variable could not tell a wrapper from a task with its own work, because
-both inherit it.
+both inherit it. An *eager* wrapper makes its call inside ``create_task()``, before any task can
+await it, so it acts for the task that creates it.
 
 The asyncio producer uses :class:`CallerResolver`, and the blocking one uses :func:`find_caller`.
 Both run for every record, so both cache their last result.
@@ -20,8 +21,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future as Job
 from functools import partial
-from operator import attrgetter
-from types import CodeType, CoroutineType, MethodType
+from types import CodeType, CoroutineType
 from typing import Any, Final
 from weakref import ref
 
@@ -62,7 +62,7 @@ class Caller(msgspec.Struct, gc=False):
 
 
 #: The last caller in a thread, as ``(probe, expected, caller)``. ``probe`` is a cheap function,
-#: such as "is that task still running?". The blocking producer reuses ``caller`` while the probe
+#: such as "which task is running?". The blocking producer reuses ``caller`` while the probe
 #: returns ``expected``. This is a plain tuple because it is unpacked for every record.
 type CachedCaller = tuple[Callable[[], object], object, Caller]
 
@@ -158,16 +158,17 @@ def find_caller(local: threading.local) -> Caller:
     # setdefault() is atomic, so a signal handler that interrupts this call gets the same key.
     thread = local.__dict__.setdefault("thread", ContextKey())
     contexts: list[object]
+    probe: Callable[[], object]
+    expected: object
     if (loop := running_loop()) is not None:
         # Valid while this task is running.
         task = asyncio.current_task(loop)
         contexts = [task, thread]
-        probe = _make_running_probe(task, loop)
-        expected = True
+        probe = _find_current_task
+        expected = task or True  # a callback of the loop has no task, and is looked up each time
     elif (job := _find_loop_job(local)) is not None:
         # Valid until this job ends.
-        waiting_task, _waits_alone = introspection.find_waiting_task(job)
-        waiters = _list_task_and_waiters(waiting_task) or [thread]
+        waiters = _list_job_waiters(job) or [thread]
         if not hasattr(local, "job_key") or local.job_key.job is not job:
             local.job_key = ContextKey(job)
         contexts = [local.job_key, *waiters]
@@ -183,15 +184,19 @@ def find_caller(local: threading.local) -> Caller:
     return caller
 
 
-def _make_running_probe(
-    task: asyncio.Task[Any] | None, loop: asyncio.AbstractEventLoop
-) -> Callable[[], object]:
-    """Return a fast function that returns True only if ``task`` is certainly the current task."""
-    coroutine = None if task is None else task.get_coro()
-    # With a task factory, an eager task can begin while the one that creates it is still running.
-    if type(coroutine) is not CoroutineType or loop.get_task_factory() is not None:
-        return _always_false
-    return MethodType(attrgetter("cr_running"), coroutine)  # ``lambda: coroutine.cr_running``
+def _find_current_task() -> object:
+    return running_loop() and asyncio.current_task()
+
+
+def _list_job_waiters(job: Job[Any]) -> list[object]:
+    """Return the task that awaits a job of the loop, and the tasks for which that one acts."""
+    task, _waits_alone = introspection.find_waiting_task(job)
+    if task is None:
+        return []
+    if is_wrapper(task.get_coro()) and task.get_loop().get_task_factory() is not None:
+        # An eager to_thread() submits its job before the creator of that task has begun to wait.
+        introspection.block_until_next_step(task.get_loop(), _CALLBACK_WAIT_SECONDS)
+    return _list_task_and_waiters(task)
 
 
 def _find_loop_job(local: threading.local) -> Job[Any] | None:

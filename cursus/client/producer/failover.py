@@ -30,6 +30,7 @@ from cursus.client.network.backoff import log
 from cursus.client.network.connection import BrokerConnection
 from cursus.client.network.requests import LazyConnection, encode_command
 from cursus.client.network.responses import TopicDefinition, parse_definition
+from cursus.host.tasks import start_task
 from cursus.wire.frame import Command, Payload
 
 #: A connection is suspect after a third of the producer's timeout, or after this many seconds.
@@ -86,7 +87,7 @@ class Failover:
                 await cancel_and_wait([first.copier])
 
     def _start_copier(self, first: _Publish) -> None:
-        first.copier = asyncio.ensure_future(self._send_copies(first))
+        first.copier = start_task(self._send_copies(first))
 
     async def _send_copies(self, first: _Publish) -> bytes | None:
         """Send copies while the first attempt is waiting, and give it their acknowledgement."""
@@ -151,8 +152,8 @@ class Failover:
 
     async def look_up(self, topic: str) -> TopicDefinition:
         """Return the definition of a topic, even if the client's shared connection is silent."""
-        first = asyncio.ensure_future(self._client.topic(topic, timeout=self._timeout))
-        second = asyncio.ensure_future(self._look_up_later(topic))
+        first = start_task(self._client.topic(topic, timeout=self._timeout))
+        second = start_task(self._look_up_later(topic))
         try:
             await asyncio.wait([first, second], return_when=asyncio.FIRST_COMPLETED)
             return (None if first.done() else second.result()) or await first

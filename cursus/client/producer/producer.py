@@ -29,11 +29,12 @@ import asyncio
 import atexit
 import os
 import sys
+from asyncio import current_task
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from operator import index
-from types import CoroutineType, ModuleType, TracebackType
+from types import ModuleType, TracebackType
 from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
@@ -50,12 +51,12 @@ from cursus.client.errors import (
     convert_error,
     records_lost_class,
 )
+from cursus.client.introspection import running_loop
 from cursus.client.loop_affinity import (
     LoopAffinity,
     Migration,
     cancel_and_wait,
     forked_error,
-    mark_current_thread,
 )
 from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network.backoff import log
@@ -89,6 +90,7 @@ from cursus.formats.arguments import read_flag, read_number, read_seconds, warn
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.host.system import SAME_PROCESS
+from cursus.host.tasks import start_task
 from cursus.wire.batch import MAX_RECORDS
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that senders can send.
@@ -340,10 +342,7 @@ class Producer:
             batch is not None
             and (free_bytes := batch.free_bytes - size) >= 0
             and not self._record_queue.queued_bytes
-            # The next two tests are quicker than asyncio.current_task(). ``coroutine`` belongs to
-            # the task that added the last record, and ``thread`` is an RLock that its thread holds.
-            and batch.coroutine.cr_running
-            and batch.thread._is_owned()
+            and batch.task is current_task()
             and SAME_PROCESS  # false after a fork
             and (free_calls := self._free_calls or self._loop_pauses.count_free_calls())
         ):
@@ -366,14 +365,13 @@ class Producer:
 
         Bypassing the queue keeps :meth:`send` fast.
         """
-        # If this thread is already filling the batch and is in a task of the batch's loop, the
-        # check for a call from another loop or process can be skipped.
+        # A task of the batch's own loop and process needs no check of the affinity.
         task = None
-        if batch is not None and batch.is_open and batch.thread._is_owned() and SAME_PROCESS:
-            task = asyncio.current_task(batch.sender.loop)
+        if batch is not None and batch.is_open and batch.sender.loop is running_loop():
+            task = current_task() if SAME_PROCESS else None
         if task is None:
             self._affinity.check_call()
-            task = asyncio.current_task(self._affinity.loop)
+            task = current_task(self._affinity.loop)
         queue = self._record_queue
         if queue.queued_bytes or isinstance(partition, str):  # make_entry() converts a text
             return None
@@ -406,7 +404,7 @@ class Producer:
         queue = self._record_queue
         if queue.closed:
             raise producer_closed_error()
-        entry.caller = self._caller_resolver.find(asyncio.current_task())
+        entry.caller = self._caller_resolver.find(current_task())
         queue.append(entry)
         try:
             queue.drain()
@@ -451,7 +449,7 @@ class Producer:
             batch = self._reserve_space(topic, partition, size)
         if entry.caller is not batch.caller:
             batch.caller = entry.caller
-            batch.coroutine = UNKNOWN_TASK  # the next put() must identify its task again
+            batch.task = UNKNOWN_TASK  # the next put() must identify its task again
             batch.caller_starts.append((len(batch.values), entry.caller))
         if entry.generation < batch.generation:  # noqa: PLR1730 - min() is slower
             batch.generation = entry.generation
@@ -482,7 +480,7 @@ class Producer:
     def _reserve_space(self, topic: str, partition: int | None, size: int) -> Batch:
         """Find or create a batch for a record, and reserve buffer space for the batch."""
         if self._refresh_task is None or self._refresh_task.done():
-            self._refresh_task = asyncio.ensure_future(self._refresh_partition_counts())
+            self._refresh_task = start_task(self._refresh_partition_counts())
         keyless = partition is None
         batch = self._keyless_batches.get(topic) if keyless else None
         if batch is None or not self._can_accept(batch, size):
@@ -616,7 +614,7 @@ class Producer:
         """
         flush = Flush()
         await self._wait_for_flush(flush, timeout)
-        self._losses.note_caller(flush, asyncio.current_task)
+        self._losses.note_caller(flush, current_task)
         self._losses.raise_losses(flush)
 
     async def _wait_for_flush(self, flush: Flush, timeout: float | None) -> None:
@@ -758,17 +756,12 @@ def _new_producer_id(client: Client) -> str:
 def _note_task(batch: Batch, task: asyncio.Task[Any] | None, resolver: CallerResolver) -> None:
     """Note which task adds the next records to a batch.
 
-    ``caller_starts`` determines whose flush reports these records if the batch fails. ``thread``
-    and ``coroutine`` let the fast path of ``put()`` recognise the same task again.
+    ``caller_starts`` determines whose flush reports these records if the batch fails. ``task`` lets
+    the fast path of ``put()`` recognise the same task again.
     """
-    # A task factory may create eager tasks, which begin while their creator is still running.
-    # ``cr_running`` then does not identify the current task, so the fast path stays disabled.
-    if not batch.thread._is_owned() and batch.sender.loop.get_task_factory() is None:
-        batch.thread = mark_current_thread()
-    coroutine: object = None if task is None else task.get_coro()
-    if coroutine is batch.coroutine:
+    if task is batch.task:
         return
-    batch.coroutine = coroutine if type(coroutine) is CoroutineType else UNKNOWN_TASK
+    batch.task = task or UNKNOWN_TASK
     if (caller := resolver.find(task)) is not batch.caller:
         batch.caller = caller
         batch.caller_starts.append((len(batch.values), caller))

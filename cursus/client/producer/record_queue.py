@@ -37,6 +37,7 @@ from cursus.client.producer.sender import Batch, Receipt, cancelled_error
 from cursus.client.record_fields import read_extras
 from cursus.formats.arguments import argument_error, read_number, warn
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
+from cursus.host.tasks import start_task
 
 #: Approximate size of a record without its value and key, and maximum size of a whole record.
 RECORD_OVERHEAD: Final = 64
@@ -378,7 +379,7 @@ class RecordQueue:
     def _start_look_up(self, topic: str) -> _SideQueue:
         """Start to look up a topic, and return the side queue for its records."""
         side_queue = self._side_queues[topic] = _SideQueue()
-        side_queue.task = asyncio.create_task(self._run_look_up(topic, side_queue))
+        side_queue.task = start_task(self._run_look_up(topic, side_queue))
         side_queue.task.add_done_callback(partial(self._on_look_up_done, topic, side_queue))
         self._look_up_tasks.add(side_queue.task)
         return side_queue
@@ -396,7 +397,7 @@ class RecordQueue:
             entries = list(side_queue)
             expiry_task = None
             if failure:
-                expiry_task = asyncio.ensure_future(self._expire_entries(entries, failure))
+                expiry_task = start_task(self._expire_entries(entries, failure))
             try:
                 await self._look_up(topic)
             except Exception as error:

@@ -28,14 +28,14 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import CursusError, NotAccepted, NotFound, OutcomeUnknown, encoding_error
-from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
+from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
 from cursus.client.network.requests import pause_before_retry
@@ -47,6 +47,7 @@ from cursus.client.producer.delivery_failures import (
 )
 from cursus.client.producer.failover import Failover, may_be_written
 from cursus.console.terminal import format_quantity
+from cursus.host.tasks import start_task
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
@@ -56,22 +57,8 @@ from cursus.wire.reasons import needs_new_epoch, parse_expected_sequence
 #: wait much longer than the timeout.
 _OPEN_FRACTION: Final = 0.25
 
-
-class TaskCoroutine(Protocol):
-    """The coroutine of a task."""
-
-    @property
-    def cr_running(self) -> bool:
-        """Is the task running?"""
-
-
-class UnknownTask:
-    """Placeholder for an unknown task. It never runs, so ``put()`` looks up its caller."""
-
-    cr_running: Final = False
-
-
-UNKNOWN_TASK: Final = UnknownTask()
+#: No task is this one, so ``put()`` looks up its caller.
+UNKNOWN_TASK = sentinel("UNKNOWN_TASK")
 
 
 def cancelled_error(kind: type[CursusError]) -> CursusError:
@@ -110,15 +97,13 @@ class Batch(Outgoing):
     cancelled, its position is added to ``withdrawn``, and its record is left out.
 
     ``caller_starts`` lists the position at which the records of each thread or task begin. The last
-    of them is ``caller``. If that is a task, ``coroutine`` and ``thread`` let ``put()`` recognise
-    it quickly.
+    of them is ``caller``. ``task`` lets the fast path of ``put()`` recognise that caller.
     """
 
     __slots__ = (
         "caller",
         "caller_starts",
         "closed_at",
-        "coroutine",
         "created_at",
         "error",
         "first_offset",
@@ -133,7 +118,7 @@ class Batch(Outgoing):
         "reserved_bytes",
         "sender",
         "skip_linger",
-        "thread",
+        "task",
         "timer",
         "waiters",
         "withdrawn",
@@ -157,7 +142,6 @@ class Batch(Outgoing):
         self.is_open = True
         self.skip_linger = False
         self.reserved_bytes = self.free_bytes = self.pending_puts = 0
-        self.thread = NO_THREAD
         self.withdrawn: tuple[int, ...] = ()
         #: The position and the future of each record whose receipt is awaited.
         self.waiters: list[tuple[int, asyncio.Future[Receipt]]] = []
@@ -165,7 +149,7 @@ class Batch(Outgoing):
         self.error: CursusError | None = None
         self.caller: object = UNKNOWN_TASK
         self.caller_starts: list[tuple[int, object]] = []
-        self.coroutine: TaskCoroutine = UNKNOWN_TASK
+        self.task: object = UNKNOWN_TASK
         self.timer: asyncio.TimerHandle | None = None
         #: The futures on which flushes wait for this batch.
         self.flush_waiters: tuple[asyncio.Future[None], ...] = ()
@@ -289,7 +273,7 @@ class PartitionSender:
             batch.timer = self.loop.call_at(now + context.timeout * _OPEN_FRACTION, batch.close)
         self._batches.append(batch)
         if self._task is None:
-            self._task = self.loop.create_task(self._send_batches())
+            self._task = start_task(self._send_batches(), self.loop)
             self._task.add_done_callback(self._on_task_done)
         return batch
 
@@ -528,7 +512,7 @@ class PartitionSender:
             batch.waiters = []
             batch.caller_starts = []
             batch.caller = UNKNOWN_TASK
-            batch.coroutine = UNKNOWN_TASK
+            batch.task = UNKNOWN_TASK
 
     def _count_lost(self, batch: Batch, error: CursusError, reported: set[int]) -> None:
         """Count the records of each caller as lost, unless they are ``reported`` or withdrawn."""

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 from support.broker_process import BrokerProcess, frozen
 from support.client_programs import python, read_records
+from support.eager_tasks import also_with_eager_tasks
 from support.transports import TCP
 
 import cursus
@@ -256,6 +257,7 @@ async def check_that_the_caller_hears_once(put, flush, others_flush):
 
 
 @pytest.mark.slow
+@also_with_eager_tasks
 @pytest.mark.parametrize("official", [False, True])
 def test_a_wrapped_put_or_flush_belongs_to_the_task_that_awaits_it(served, client, official):
     async def main():

@@ -28,8 +28,8 @@ def is_lack_of_space(error: BaseException | None) -> bool:
 class Reserve:
     """Protects the minimum free space of ``log_dir`` during a backup into ``parent``.
 
-    ``reported_bytes`` is the minimum that the broker has reported. If the broker is stopped or too
-    old to report it, it is ``None``, and the default settings are assumed.
+    ``reported_bytes`` is the minimum that the broker has reported. If the broker is stopped, it is
+    ``None``, and the default settings are assumed.
     """
 
     def __init__(self, log_dir: str, parent: str, reported_bytes: int | None) -> None:

@@ -23,7 +23,7 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
-from cursus import layout
+from cursus import __version__, layout
 from cursus.backup import channel
 from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
 from cursus.backup.copy_files import BackupError, Source, SourceFile
@@ -41,7 +41,12 @@ _NO_CUT: Final = (
     "a process has locked {0} but does not accept backup requests, so a backup could be "
     "inconsistent. If the broker is "
     "starting, try again when it is ready. If it runs in a container, run this command there. "
-    "If it is older than 0.3.0 or refuses to start, stop it first"
+    "If it is upstream's broker or refuses to start, stop it first"
+)
+_OTHER_VERSION: Final = (
+    f"this command is Cursus {__version__}, and the broker runs another version. Restart the "
+    "broker, so that it runs the installed version. If you have done that since the installation, "
+    "start this command again, from the broker's installation"
 )
 
 
@@ -227,7 +232,12 @@ class RunningBrokerSource:
         # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.
         message, self._listing_file = self._exchange(request=None)
         started = _require_type(message, CutStarted)
-        self.size, self.min_free_bytes = started.size, started.min_free_bytes
+        if started.version != __version__:
+            if self._listing_file is not None:
+                self._listing_file.close()
+            raise BackupError(_OTHER_VERSION)
+        self.size = started.size
+        self.min_free_bytes: int | None = started.min_free_bytes
         entries = (self._receive(CutEntry) for _ in range(started.non_file_count))
         self.non_files: Mapping[str, FileStatus] = {
             decode_safe_path(item): item.status for item in entries
@@ -274,9 +284,9 @@ class RunningBrokerSource:
                 except ConnectionError:
                     self._failure = self._explain_disconnect()
                 except OSError as error:
-                    self._failure = BackupError(
-                        f"the connection to the broker failed: {reason(error)}"
-                    )
+                    failed = f"the connection to the broker failed: {reason(error)}"
+                    is_undecodable = error.errno == errno.EPROTO
+                    self._failure = BackupError(_OTHER_VERSION if is_undecodable else failed)
             raise self._failure
 
     def _explain_disconnect(self) -> BackupError:

@@ -32,7 +32,7 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 
-from cursus import layout
+from cursus import __version__, layout
 from cursus.backup import channel
 from cursus.backup.channel import (
     BrokerFacts,
@@ -208,7 +208,7 @@ def _refuse(connection: socket.socket, problem: str, *, retryable: bool = False)
 
 def _announce_cut(listing: Listing, non_file_count: int, storage: Storage) -> CutStarted:
     size = sum(status.size for status in listing.values() if status.type == "file")
-    return CutStarted(size, non_file_count, storage.space.reserve())
+    return CutStarted(__version__, size, non_file_count, storage.space.reserve())
 
 
 def _send_non_files(listing: Listing, connection: socket.socket, storage: Storage) -> None:

@@ -9,6 +9,9 @@ never change, so another process can copy them. The broker then replaces the seg
 The child inherits only stdin and stdout. It ends when its parent ends. Otherwise it could still
 write copies during the next startup of the broker.
 
+The child runs the installed version of Cursus. If that is no longer the version of its parent, it
+writes nothing and responds with an error, because it could misread the request.
+
 An ``Extent`` lists the segments by their base offsets (``bases``). The last record of each producer
 that the broker still knows is kept. In the response, the key ``read`` stands for a damaged record,
 and ``system`` for an ``OSError``.
@@ -27,6 +30,7 @@ from dataclasses import asdict
 from threading import Thread
 from typing import Any, Final
 
+from cursus import __version__
 from cursus.storage.disk.durable import FileSystem, real_file_system
 from cursus.storage.errors import DamagedRecordError, make_damage_error
 from cursus.storage.log.compaction import (
@@ -46,6 +50,10 @@ from cursus.storage.log_settings import LogSettings
 _POLL_MS: Final = 50
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _COMMAND: Final = (sys.executable, "-P", "-m", "cursus.storage.compaction_child")
+_OTHER_VERSION: Final = (
+    f"Cursus {__version__} was installed while another version was running; restart the broker, "
+    "or the program that embeds the engine"
+)
 
 
 def compact_in_a_child(
@@ -58,6 +66,7 @@ def compact_in_a_child(
 ) -> tuple[CompactionResult, list[RewrittenSegment]]:
     """Run :func:`compact_copies` in a child process. ``fs`` removes the files of a killed child."""
     request = {
+        "version": __version__,
         "parent": os.getpid(),
         "place": [paths.log_dir, paths.topic, paths.partition],
         "bases": extent.bases,
@@ -115,29 +124,35 @@ def main() -> None:
     """Run the child process."""
     request = json.loads(sys.stdin.buffer.readline())
     _exit_with_parent(request["parent"])
+    if request.get("version") == __version__:
+        response = _compact(request)
+    else:
+        response = {"system": [_OTHER_VERSION]}
+    sys.stdout.write(json.dumps(response))
+    sys.stdout.flush()
+
+
+def _compact(request: dict[str, Any]) -> dict[str, Any]:
+    """Write the compacted copies, and return the response."""
     extent = Extent(
         tuple(request["bases"]),
         frozenset(request["gaps"]),
         request["active_bytes"],
-        # After an upgrade of the package, the parent can be an earlier release.
-        ends={base: SegmentEnd(*end) for base, end in request.get("ends", ())},
+        ends={base: SegmentEnd(*end) for base, end in request["ends"]},
     )
     paths = PartitionPaths(*request["place"])
     settings = LogSettings(**request["settings"])
     names = request.pop("known")
     known_producers = None if names is None else frozenset(map(bytes.fromhex, names))
-    response: dict[str, Any]
     try:
         fs = real_file_system()
         result, copies = compact_copies(fs, paths, extent, settings, lambda: False, known_producers)
-        response = {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
     except DamagedRecordError as error:
         location = {"path": error.path, "position": error.position, **error.detail}
-        response = {"read": {"code": error.code, "message": error.message, **location}}
+        return {"read": {"code": error.code, "message": error.message, **location}}
     except OSError as error:
-        response = {"system": [error.errno, error.strerror, error.filename]}
-    sys.stdout.write(json.dumps(response))
-    sys.stdout.flush()
+        return {"system": [error.errno, error.strerror, error.filename]}
+    return {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
 
 
 def _exit_with_parent(parent: int) -> None:

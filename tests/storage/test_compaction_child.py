@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from support.compactable_logs import TOPIC, write_compactable_log
 
+from cursus import __version__
 from cursus.storage import compaction_child
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.disk.durable import real_file_system
@@ -32,7 +33,16 @@ child.stdin.flush()
 print(child.pid, flush=True)
 child.wait()
 """
-REQUEST = b'{"place": ["d", "t", 0], "bases": [0], "gaps": [], "active_bytes": 0, "settings": {}}\n'
+REQUEST = {
+    "version": __version__,
+    "place": ["d", "t", 0],
+    "bases": [0],
+    "gaps": [],
+    "active_bytes": 0,
+    "ends": [],
+    "settings": {},
+    "known": None,
+}
 
 
 def files_of(place: Path) -> dict[str, bytes]:
@@ -96,13 +106,25 @@ def test_one_that_the_system_kills_leaves_nothing(
     store.close()
 
 
+@pytest.mark.slow
+def test_a_child_of_another_version_writes_nothing_and_asks_for_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(compaction_child, "__version__", "0.1.0")  # only in the parent
+    store, _ = write_compactable_log(tmp_path)
+    before = files_of(tmp_path)
+    paths = PartitionPaths(str(tmp_path), TOPIC, 0)
+    with pytest.raises(OSError, match=r"another version was running; restart the broker"):
+        compact_in_a_child(real_file_system(), paths, store.inner.extent, store.inner.settings)
+    assert files_of(tmp_path) == before
+    store.close()
+
+
 def test_a_child_ends_with_its_parent() -> None:
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     assert parent.stdin is not None
     assert parent.stdout is not None
-    parent.stdin.write(REQUEST)
+    parent.stdin.write(json.dumps(REQUEST).encode() + b"\n")
     parent.stdin.flush()
     child = int(parent.stdout.readline())
     os.kill(child, 0)
@@ -122,7 +144,7 @@ def test_a_child_that_starts_after_its_parent_ended_writes_nothing(tmp_path: Pat
     """Else a copy would appear after the next broker has removed what it found."""
     store, _ = write_compactable_log(tmp_path)
     before, log = files_of(tmp_path), store.inner
-    request = {
+    request = REQUEST | {
         "parent": 0,
         "place": [str(tmp_path), TOPIC, 0],
         "bases": log.extent.bases,

@@ -109,8 +109,8 @@ def open_update_source(log_dir: str) -> Iterator[UpdateSource]:
         connection = connect_to_broker(log_dir, lock, is_update=True)
     except FileNotFoundError, BrokerNotReadyError:
         raise BrokerNotReadyError(
-            f"no broker is ready on {log_dir}. An update needs a running broker of version 0.27.0 "
-            "or later. If the broker has a container, run this command there"
+            f"no broker is ready on {log_dir}. An update needs a running broker of the same "
+            "version. If the broker has a container, run this command there"
         ) from None
     with connection:
         yield UpdateSource(connection)

@@ -480,7 +480,7 @@ def test_the_copy_follows_compaction_before_a_change_of_the_policy_and_a_restart
 
 
 def forget_limits(shop):
-    """Give the copy the state that version 0.27.0 writes."""
+    """Give the copy a state that lacks the limits, as a stored one can."""
     path = shop.folder / "current/state.json"
     state = json.loads(path.read_text())
     del state["limits"]

@@ -119,7 +119,7 @@ def headline(
 
     A clean start gets the headline ``DOUBTFUL`` if a finding suggests a loss. The caller sets
     ``may_lack_data`` if it knows of a loss that no finding shows, either from a backup, or from the
-    losses that release 0.3.0 stored in its databases.
+    impact that a database has stored.
     """
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL

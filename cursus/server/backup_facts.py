@@ -4,8 +4,8 @@ A segment that retention has removed is as absent as one that somebody has delet
 knows which of them it still counts as a part of its logs.
 
 For the segments of earlier runs, the copy needs the limits of these runs, even if it has missed
-them. An extended attribute of the lock file keeps them. So no backup has them, no other release
-sees them, and a broker never needs them.
+them. An extended attribute of the lock file keeps them. So no backup has them, upstream's broker
+does not see them, and a broker never needs them.
 """
 
 import asyncio

@@ -258,7 +258,7 @@ def _derive_definitions(
 
 
 def _describe_access_risks(access: Sequence[Risk]) -> Iterator[str]:
-    """Describe the access risks as doubts, for programs that do not know the field ``access``."""
+    """Describe the access risks as doubts, which say what to check in the expectations."""
     for item in access:
         if item.kind == "wider_access":
             yield f"{item.topic} admits clients that {item.sources[0]} denies"

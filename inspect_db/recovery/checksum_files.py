@@ -57,7 +57,7 @@ def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> 
 def _iter_unchecked(log: SavedLog) -> Iterator[bool]:
     """For each new offset from 0 on, say whether its record was unchecked. The rest were not."""
     ranges = log.report_entry.unchecked if log.report_entry else None
-    assert ranges is not None  # this release has just written the report
+    assert ranges is not None  # only a stored report can lack them, and this one is new
     borders = [border for first, last in ranges for border in (first, last + 1)]
     # The n-th line that was sent has the new offset n, and names the old one.
     for block in log.read_sendable_blocks() if ranges else ():

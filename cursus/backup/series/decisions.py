@@ -72,7 +72,7 @@ def choose_references(
     """Return the backups with which to compare: the last good one, and rarely a second.
 
     The first existing name in ``last_good`` is the backup that this command made last. If the dates
-    point to another one, the clock has jumped, or the unit of an earlier release has run since.
+    point to another one, the clock has jumped, or another program has added a backup since.
 
     One that was damaged since stays a reference, because only it has the newest records. The last
     one that is still good then follows it, and so do the damaged ones in between.

@@ -353,9 +353,9 @@ def _add_missing(
 def _has_marker(partition: Partition, marker: Record) -> bool:
     """Does the partition have a marker with this transactional ID and epoch?
 
-    Markers are written under a producer ID that is derived from the transactional ID. A client of
-    an older broker may have used that ID too, so the usual check of sequence numbers could reject
-    the marker. Only the epoch is compared instead (docs/spec/README.md, decision 60).
+    Markers are written under a producer ID that is derived from the transactional ID. A stored log
+    can have a client's records under that ID too, so the usual check of sequence numbers could
+    reject the marker. Only the epoch is compared instead (docs/spec/README.md, decision 60).
     """
     entry = partition.producers.state.get(marker.producer_id.decode("utf-8", "surrogateescape"))
     return entry is not None and entry.epoch == marker.epoch

@@ -29,7 +29,7 @@ from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log_settings import LogSettings
 
-#: Mode of a closed segment. Older versions used 0444, and such segments are not changed.
+#: Mode of a closed segment. Older builds of upstream use 0444, and such segments are not changed.
 CLOSED_MODE: Final = 0o400
 _OLDER_CLOSED_MODE: Final = 0o444
 

@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Final
 
 from cursus.console import progress
-from cursus.host.system import UNIX
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5
@@ -78,7 +77,7 @@ _line: Final = _ProgressLine()
 
 def show_on_terminal(delay: float = DELAY) -> None:
     """Show all later stages if stderr is a terminal. Call it in the main thread of a program."""
-    if not UNIX or sys.stderr is None or not sys.stderr.isatty() or os.getenv("TERM") == "dumb":
+    if os.name != "posix" or sys.stderr is None or not sys.stderr.isatty() or os.getenv("TERM") == "dumb":
         return
     import logging
 

@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from cursus.host.mounts import nearest_existing
-from cursus.settings.table import DEFAULTS
 
+#: The defaults of the settings ``storage_min_free_bytes`` and ``storage_min_free_percent``.
+DEFAULT_MIN_FREE_BYTES: Final = 64 << 20
+DEFAULT_MIN_FREE_PERCENT: Final = 1.0
 #: The errors of a write to a full disk or beyond a quota.
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 #: Two readings of the free space of one storage pool may differ by this much.
@@ -51,8 +53,8 @@ class DiskSpace:
         configured = settings or {}
         return reserve_bytes(
             self.total,
-            configured.get("storage_min_free_bytes", DEFAULTS.storage_min_free_bytes),
-            configured.get("storage_min_free_percent", DEFAULTS.storage_min_free_percent),
+            configured.get("storage_min_free_bytes", DEFAULT_MIN_FREE_BYTES),
+            configured.get("storage_min_free_percent", DEFAULT_MIN_FREE_PERCENT),
         )
 
 

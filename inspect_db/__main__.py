@@ -16,12 +16,14 @@ def main() -> None:
         from cursus.console.stderr import ignore_stderr_failures
 
         ignore_stderr_failures()
-        from cursus.console.progress_line import show_on_terminal
+        from cursus.console.progress_bar import show_on_terminal
 
         show_on_terminal()
+        from cursus.host.process_limit import explain_thread_limit
         from inspect_db.cli.program import main as command
 
-        command()
+        with explain_thread_limit(lambda text: SystemExit(f"error: {text}")):
+            command()
     except KeyboardInterrupt:
         sys.stderr.write("error: interrupted\n")
         sys.exit(130)

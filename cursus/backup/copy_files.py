@@ -12,9 +12,8 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import FIRST_EXCEPTION, wait
 from dataclasses import dataclass
-from threading import Event, get_ident
+from threading import Event
 from typing import Final, Protocol
 
 from cursus import layout
@@ -25,15 +24,12 @@ from cursus.evidence.fs.hashing import digest_of_hole, zeros
 from cursus.formats.segment.offset_index import clear_entries_from
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.system import SEEK_DATA, SEEK_HOLE, sync_to_disk
-from cursus.host.threads import FileThreads
+from cursus.host.threads import THREADS, run_in_threads
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
 
 _CHUNK_BYTES: Final = 1 << 20
-#: Some threads compute checksums while others wait for an fsync.
-_THREADS: Final = 4
-_REPORT_SECONDS: Final = 0.1
 KEEP_ALIVE_SECONDS: Final = 1
 
 #: Called with the number of bytes that were copied, and the number of all bytes.
@@ -164,64 +160,45 @@ class Copier:
         self._target_path = target_path
         self._attributes = attributes
         self._stop = Event()
-        self._bytes_by_worker = [0] * _THREADS
+        self._bytes_by_worker = [0] * THREADS
         self._digests: dict[str, bytes] = {}
 
     def run(self, progress: Progress) -> dict[str, bytes]:
         """Copy and sync the files. Return the SHA-256 of each."""
-        caller_thread = get_ident()
-        reported_at = confirmed_at = time.monotonic()
+        confirmed_at = time.monotonic()
 
         def report() -> None:
-            nonlocal reported_at, confirmed_at
+            nonlocal confirmed_at
             progress(sum(self._bytes_by_worker), self._source.size)
-            reported_at = time.monotonic()
-            if reported_at - confirmed_at > KEEP_ALIVE_SECONDS:
+            if time.monotonic() - confirmed_at > KEEP_ALIVE_SECONDS:
                 self._source.confirm(copied=())
                 confirmed_at = time.monotonic()
 
-        def on_advance() -> None:
-            if self._stop.is_set():
-                raise _StoppedError
-            if get_ident() == caller_thread and time.monotonic() - reported_at > _REPORT_SECONDS:
-                report()  # no thread could start, so the caller copies
-
-        with FileThreads(_THREADS) as threads:
-            try:
-                pending = {
-                    threads.submit(self._copy_files, worker, on_advance)
-                    for worker in range(_THREADS)
-                }
-                while pending:
-                    finished, pending = wait(pending, _REPORT_SECONDS, FIRST_EXCEPTION)
-                    for future in finished:
-                        future.result()
-                    report()
-            finally:
-                self._stop.set()
+        run_in_threads(self._copy_files, self._stop, report)
         return self._digests
 
-    def _copy_files(self, worker: int, on_advance: Callable[[], None]) -> None:
+    def _copy_files(self, worker: int) -> None:
         """Copy files until none is left. Each thread runs this method."""
         copied: list[str] = []
         while (entry := self._source.take(copied)) is not None:
             try:
                 with entry.file:
-                    self._digests[entry.path] = self._copy_file(entry, worker, on_advance)
+                    self._digests[entry.path] = self._copy_file(entry, worker)
             except OSError as error:
                 # A lost cut explains a file that has become shorter.
                 self._source.confirm(copied=())
                 raise BackupError(f"cannot copy {entry.path}: {reason(error)}") from error
             copied = [entry.path]
 
-    def _copy_file(self, entry: SourceFile, worker: int, on_advance: Callable[[], None]) -> bytes:
+    def _copy_file(self, entry: SourceFile, worker: int) -> bytes:
         """Copy and sync one file, and return its SHA-256."""
         size = entry.status.size
         digest = hashlib.sha256()
         position = 0
 
         def hash_and_count(data: bytes | memoryview) -> None:
-            on_advance()
+            if self._stop.is_set():
+                raise _StoppedError
             digest.update(data)
             self._bytes_by_worker[worker] += len(data)
 

@@ -19,8 +19,10 @@ def main() -> int:
 
         require_unix("error: `cursus-storage`", SystemExit)
         from cursus.cli.storage import main as command
+        from cursus.host.process_limit import explain_thread_limit
 
-        return command()
+        with explain_thread_limit(lambda text: SystemExit(f"error: {text}")):
+            return command()
     except KeyboardInterrupt:
         sys.stderr.write("error: interrupted\n")
         return 130

@@ -11,7 +11,6 @@ from typing import Any, Final
 import click
 
 from cursus.cli.hints import hint_for_unknown_command, list_command_words
-from cursus.cli.repeated_options import warn_of_repeated_options
 
 #: The epilog of the top-level help of both programs.
 RECOVERY_COMMANDS: Final = """\
@@ -84,8 +83,4 @@ class Group(click.Group):
         typed = " ".join([*list_command_words(ctx), name])
         if is_unknown and (hint := hint_for_unknown_command(typed, args[1:])):
             ctx.fail(f"No such command {name!r}. {hint}")
-        command_name, command, words = super().resolve_command(ctx, args)
-        # Every command of both programs passes here, whatever its class.
-        if command is not None and not ctx.resilient_parsing:
-            warn_of_repeated_options(command, words)
-        return command_name, command, words
+        return super().resolve_command(ctx, args)

@@ -65,7 +65,9 @@ def main() -> int:
         if problem is not None:
             sys.stderr.write(f"{problem}\n")
         from cursus.cli.main import run
+        from cursus.host.process_limit import explain_thread_limit
 
-        return run()
+        with explain_thread_limit(lambda text: SystemExit(f"error: {text}")):
+            return run()
     except KeyboardInterrupt:
         return 130

@@ -27,8 +27,9 @@ from cursus.evidence.live_copy import BACKUP, CURRENT, NAME_IN_SERIES, read_upda
 from cursus.formats import timestamps
 from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
+from cursus.host.process_limit import explain_thread_limit
 from cursus.host.systemd import send_status
-from cursus.host.threads import FileThreads
+from cursus.host.threads import call_in_background
 from cursus.replay.finding_limits import format_names
 
 _PASSING: Final = (BrokerNotReadyError, CopyInUseError)
@@ -63,7 +64,8 @@ def run_updates(
             send_status(f"Updating since {now}")
         _leave_root(log_dir)
         try:
-            new_bytes = copy.update()
+            with explain_thread_limit(BackupError):
+                new_bytes = copy.update()
         except BackupError as error:
             status = _format_failed_status(copy, error)
             is_waiting = every is not None and isinstance(error, _PASSING)
@@ -207,18 +209,16 @@ def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list
     if not os.path.lexists(path):
         return []
     # The copy has a disk of its own. If that hangs, the run must end, or no later one would start.
-    threads = FileThreads(1)
     try:
-        lines = threads.submit(lambda: list(_describe_health(request, path, has_verdict)))
-        return lines.result(HUNG_SECONDS)
+        with explain_thread_limit(BackupError):
+            lines = call_in_background(lambda: list(_describe_health(request, path, has_verdict)))
+            return lines.result(HUNG_SECONDS)
     except TimeoutError:
         cause = "its disk does not respond"
     except OSError as error:
         cause = describe_os_error(error, str(path))
     except BackupError as error:
         cause = str(error)
-    finally:
-        threads.shutdown(wait=False)
     return [f"warning: the live copy {path} cannot be checked: {cause}"]
 
 

@@ -23,6 +23,7 @@ from cursus.cli.files import read_file
 from cursus.cli.group_status import fetch_group, list_matching_topics
 from cursus.cli.help_layout import Group
 from cursus.cli.lags import AllLags, fetch_lags, show_lags
+from cursus.cli.option_types import one_value_option
 from cursus.cli.output import (
     ONLY_PLANNED,
     confirm_on_terminal,
@@ -128,7 +129,7 @@ _RecoveredOffsets = Mapping[tuple[str, str, int], int]
     help="New offset: earliest, latest, a number, a time such as 2026-09-15T12:00:00Z or "
     "2026-09-15 (in UTC), or the name of a nightly backup. A time in the future means latest.",
 )
-@click.option(
+@one_value_option(
     "--from",
     "file",
     metavar="FILE",
@@ -142,7 +143,7 @@ _RecoveredOffsets = Mapping[tuple[str, str, int], int]
     shell_complete=complete_group_names,
     help="Copy the offsets of this group, to continue where it has stopped.",
 )
-@click.option(
+@one_value_option(
     "--topic",
     shell_complete=complete_topic_names,
     help="Use only this topic. A group on a pattern needs it with --to.",

@@ -49,8 +49,10 @@ def print_sentences(lines: Iterable[str]) -> None:
 
 def print_wrapped(text: str, *, err: bool = False) -> None:
     """Print text that is already escaped. A terminal gets it wrapped, except for commands."""
+    from cursus.console.progress_bar import hide_progress_bar
     from cursus.console.terminal import wrap_for_terminal
 
+    hide_progress_bar()
     click.echo(wrap_for_terminal(text, sys.stderr if err else sys.stdout), err=err)
 
 

@@ -13,7 +13,7 @@ from cursus.backup.repair.run import Request, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
 from cursus.cli.output import print_message, print_sentences
-from cursus.console.progress_line import show_on_terminal
+from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import ConfigError

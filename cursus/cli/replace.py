@@ -12,7 +12,7 @@ from cursus.backup import replace_plan
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
 from cursus.cli.output import discard_stdout, print_message, print_sentences
-from cursus.console.progress_line import show_on_terminal
+from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.identity import is_inside
 from cursus.settings.load import load_to_predict

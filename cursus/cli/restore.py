@@ -13,7 +13,6 @@ positions. The command commits none of them. It writes up to three files for the
 """
 
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,6 +22,7 @@ import click
 
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Command
+from cursus.cli.option_types import one_value_option
 from cursus.cli.output import ONLY_PLANNED, json_option, print_message, print_result
 from cursus.cli.signals import cancel_on_signals
 from cursus.cli.target import (
@@ -33,6 +33,8 @@ from cursus.cli.target import (
     target_options,
 )
 from cursus.console.name_lists import join_first, join_with_and
+from cursus.console.progress import counted_stage
+from cursus.console.progress_bar import show_on_terminal
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.host.system import sync_to_disk
@@ -57,7 +59,7 @@ _EXIT_INCOMPLETE: Final = 3
 @click.option(
     "--topic", "only_topics", multiple=True, help="Restore only this topic. Can be repeated."
 )
-@click.option(
+@one_value_option(
     "--expect",
     metavar="FILE",
     help="Read topic settings and additional groups from this expected.json, "
@@ -114,9 +116,9 @@ def restore(
 
     async def work(client: Client) -> int:
         report = salvage.report
-        total = sum(item.records for item in report.partitions) if report else None
+        total = sum(item.records for item in report.partitions) if report else 0
         try:
-            with _progress_bars({"checking": total}) as progress:
+            with _count_records("checking", {"checking": total}) as progress:
                 plan = await library.plan(
                     client,
                     salvage,
@@ -154,6 +156,7 @@ def restore(
             print_message(ONLY_PLANNED)
         return _EXIT_INCOMPLETE if plan.left_out else 0
 
+    show_on_terminal()
     run_with_client(target, lambda client: cancel_on_signals(work(client)))
 
 
@@ -164,33 +167,22 @@ def _format_error(error: Exception) -> str:
 
 
 @contextmanager
-def _progress_bars(totals: Mapping[str, int | None]) -> Iterator[Progress]:
-    """Show a bar for each stage that has begun."""
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield lambda _stage, _records: None
-        return
-    from rich import progress as rich
-    from rich.console import Console
+def _count_records(activity: str, totals: Mapping[str, int]) -> Iterator[Progress]:
+    """Show one bar for the steps in ``totals``, which take turns from partition to partition."""
+    done = 0
+    with counted_stage(activity, unit=None) as report:
 
-    columns = (
-        rich.TextColumn("{task.description}"),
-        rich.BarColumn(),
-        rich.MofNCompleteColumn(),
-        rich.TimeRemainingColumn(),
-    )
-    with rich.Progress(*columns, console=Console(stderr=True), transient=True) as bars:
-        tasks: dict[str, rich.TaskID] = {}
-
-        def advance(stage: str, records: int) -> None:
-            if stage not in tasks:
-                tasks[stage] = bars.add_task(stage, total=totals.get(stage))
-            bars.advance(tasks[stage], records)
+        def advance(step: str, records: int) -> None:
+            nonlocal done
+            if step in totals:
+                done += records
+            report(done, sum(totals.values()))
 
         yield advance
 
 
 async def _try_execute(client: Client, plan: Plan) -> bool:
-    """Carry out the plan with progress bars. After an error, print it and return False."""
+    """Carry out the plan with a progress bar. After an error, print it and return False."""
     from asyncio import CancelledError
 
     from cursus.client import CursusError
@@ -208,7 +200,7 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
         "snapshots": sum(item.snapshots.count for item in partitions),
     }
     try:
-        with _progress_bars(totals) as progress:
+        with _count_records("restoring", totals) as progress:
             await execute(client, plan, progress)
     except (CursusError, RestoreError) as error:
         for reason in error.args if isinstance(error, RestoreError) else [error]:

@@ -26,8 +26,7 @@ from typing import Final
 from cursus import __version__
 from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
-from cursus.console.progress_line import show_on_terminal
-from cursus.console.repeated_values import describe_repeated_values
+from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.backup_validation import BackupReport, backup_document, validate_backup
 from cursus.evidence.confirm import Concern, confirmed_report
 from cursus.evidence.detect import require_log_directory
@@ -96,7 +95,6 @@ class Arguments:
 
     values: Mapping[str, str]
     switches: frozenset[str] = frozenset()
-    warnings: tuple[str, ...] = ()
 
 
 def parse_flags(
@@ -105,7 +103,6 @@ def parse_flags(
     """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
     enabled: set[str] = set()
-    given: list[tuple[str, str]] = []
     rest = list(words)
     while rest:
         word = rest[0]
@@ -120,7 +117,6 @@ def parse_flags(
             raise UsageError(f"bad flag syntax: {word}")
         if name in switches:
             _set_switch(enabled, name, value if equals else "true")
-            value = str(name in enabled).lower()
         elif name in required_flags:
             if not equals:
                 if not rest:
@@ -131,13 +127,12 @@ def parse_flags(
             raise HelpRequest
         else:
             raise UsageError(f"unknown flag: {word}")
-        given.append((f"--{name}", value))
     for name in required_flags:
         if not values.get(name):
             raise UsageError(f"--{name} is required")
     if rest:
         raise UsageError(f"unexpected argument: {rest[0]}")
-    return Arguments(values, frozenset(enabled), tuple(describe_repeated_values(given)))
+    return Arguments(values, frozenset(enabled))
 
 
 def _set_switch(enabled: set[str], name: str, value: str) -> None:
@@ -478,8 +473,6 @@ def _run(words: list[str]) -> int:
         return DONE
     except UsageError as error:
         return _fail(str(error), WRONG_USAGE)
-    for warning in arguments.warnings:
-        _warn(warning)
     return command.run(arguments)
 
 

@@ -80,8 +80,12 @@ def _definition_options(command: Any) -> Any:
             ),
             click.option("--partitioner", help="hash_key or round_robin."),
             click.option("--auth-policy", help="open, deny_write, deny_read or acl."),
-            click.option("--read-acl", help="Principals that may read, separated by commas."),
-            click.option("--write-acl", help="Principals that may write, separated by commas."),
+            option_types.one_value_option(
+                "--read-acl", help="Principals that may read, separated by commas."
+            ),
+            option_types.one_value_option(
+                "--write-acl", help="Principals that may write, separated by commas."
+            ),
             click.option(
                 "--min-in-sync-replicas",
                 type=int,

@@ -1,4 +1,4 @@
-"""Track the progress of a long command, for the progress bar in ``progress_line``.
+"""Track the progress of a long command, for the progress bar in ``progress_bar``.
 
 Code that can take long wraps its work in a :func:`stage`: a named activity with an expected number
 of bytes. The file reader ``EvidenceFile`` calls :func:`count_bytes` for every read, also in a
@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,11 +24,15 @@ INTERVAL = 0.2
 
 @dataclass(slots=True)
 class Stage:
-    """An activity in progress. ``done`` returns the finished bytes; ``total`` is 0 if unknown."""
+    """An activity in progress. ``done`` returns the finished amount; ``total`` is 0 if unknown.
+
+    ``unit`` is ``bytes``, another plural noun, or ``None`` if only a percentage means something.
+    """
 
     activity: str
     total: int
     done: Callable[[], int]
+    unit: str | None = "bytes"
     started_at: float = field(default_factory=time.monotonic)
 
 
@@ -93,18 +97,43 @@ def _get_reporting_meter() -> _Meter | None:
     return None
 
 
-@contextmanager
-def stage(activity: str, total: int = 0, done: Callable[[], int] | None = None) -> Iterator[None]:
+def stage(
+    activity: str, total: int = 0, done: Callable[[], int] | None = None
+) -> AbstractContextManager[None]:
     """Name what the program does in this block, which is expected to read ``total`` bytes.
 
     Work that knows its progress better than the count of reads supplies ``done``.
     """
+    before = _count_all_bytes()
+    return _enter_stage(Stage(activity, total, done or (lambda: _count_all_bytes() - before)))
+
+
+@contextmanager
+def counted_stage(activity: str, unit: str | None) -> Iterator[Callable[[int, int], None]]:
+    """A stage whose work passes its finished and its total amount to the yielded function."""
+    finished = 0
+    current = Stage(activity, 0, lambda: finished, unit)
+
+    def report(done: int, total: int) -> None:
+        nonlocal finished
+        finished, current.total = done, total
+        tick()
+
+    with _enter_stage(current):
+        yield report
+
+
+def _count_all_bytes() -> int:
+    return 0 if _meter is None else sum(_meter.counters)
+
+
+@contextmanager
+def _enter_stage(current: Stage) -> Iterator[None]:
     meter = _get_reporting_meter()
     if meter is None:
         yield
         return
-    before = sum(meter.counters)
-    meter.stages.append(Stage(activity, total, done or (lambda: sum(meter.counters) - before)))
+    meter.stages.append(current)
     try:
         meter.report()
         yield

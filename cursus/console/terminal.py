@@ -1,9 +1,10 @@
 """Format text for a terminal: measure, wrap and shorten it, and combine numbers with nouns."""
 
 import math
-import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import IO, Final
+
+lazy from rich.cells import cell_len
 
 from cursus.console.shell import split_keeping_commands
 
@@ -12,6 +13,7 @@ _COLUMNS: Final = 80
 _ROWS: Final = 24
 #: Maximum length of a line of text. Longer lines are hard to read.
 MAX_LINE_LENGTH: Final = 100
+_SIZE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 
 
 class Command(str):
@@ -22,14 +24,7 @@ class Command(str):
 
 def display_width(text: str) -> int:
     """Return the number of columns that ``text`` needs on a terminal."""
-    if text.isascii():
-        return len(text)
-    width = 0
-    for character in text:
-        if unicodedata.combining(character) or unicodedata.category(character) in {"Mn", "Me"}:
-            continue
-        width += 2 if unicodedata.east_asian_width(character) in "WF" else 1
-    return width
+    return len(text) if text.isascii() else cell_len(text)  # ASCII need not load Rich
 
 
 def pad_to_width(text: str, width: int, *, right: bool = False) -> str:
@@ -121,6 +116,21 @@ def format_duration(seconds: float, *, short: bool = False, min_count: int = 2) 
     if short:
         return f"{count:,} {symbol}"
     return format_quantity(count, noun) if count > 0 else "less than a second"
+
+
+def format_size(size: int, unit: str | None = None) -> str:
+    """Format a number of bytes with three digits at most, as in ``3.2 MiB`` or ``140 GiB``.
+
+    A message that compares sizes passes one ``unit`` for all, so that rounding hides no difference.
+    """
+    if unit is not None:
+        return f"{size / 1024 ** _SIZE_UNITS.index(unit):,.1f} {unit}"
+    if size < 1024:
+        return f"{size:,} B"
+    scaled, power = size / 1024, 1
+    while scaled >= 999.5 and power + 1 < len(_SIZE_UNITS):
+        scaled, power = scaled / 1024, power + 1
+    return f"{scaled:.{1 if scaled < 99.95 else 0}f} {_SIZE_UNITS[power]}"
 
 
 def format_range(noun: str, first: int, last: int) -> str:

@@ -310,8 +310,6 @@ def _watch_parent(parent: int, grace: float) -> bool:
     """Start a thread that ends this process after its parent. Return whether it started."""
     import threading
 
-    from cursus.host.threads import start_thread
-
     def watch() -> NoReturn:
         while os.getppid() == parent:
             time.sleep(_POLL_SECONDS)
@@ -320,4 +318,8 @@ def _watch_parent(parent: int, grace: float) -> bool:
             time.sleep(grace)
         os._exit(1)
 
-    return start_thread(watch) is not None
+    try:
+        threading.Thread(target=watch, daemon=True).start()
+    except RuntimeError:
+        return False
+    return True

@@ -19,14 +19,13 @@ from math import inf
 from typing import Final, NamedTuple
 
 from cursus import layout
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_duration
 from cursus.formats import timestamps
 from cursus.settings.logs import COMPACT, DELETE, LogSettings
 
 _MS: Final = 1_000_000
 _HOUR_NS: Final = 3600 * 1_000_000_000
 _ROLL_CHECK_MS: Final = 60_000
-_UNITS: Final = (("day", 24 * _HOUR_NS), ("hour", _HOUR_NS), ("minute", _HOUR_NS // 60))
 #: For every text about overdue topics. No setting of a topic keeps this history.
 HISTORY_ADVICE: Final = (
     f"The first compaction of {layout.INTERNAL_TOPIC} removes the history of commits, and leaves "
@@ -130,7 +129,8 @@ def describe_overdue(
     for topic, overdue in topics.items():
         segments = [log.segment for log in overdue]
         if removals := list(_predict_removals(topic, overdue[0].settings, segments, now_ns)):
-            age = _describe_age(now_ns - min(item.began_ns for item in segments))
+            age_ns = now_ns - min(item.began_ns for item in segments)
+            age = format_duration(age_ns // (1000 * _MS))
             consequences = " ".join(text for _, text in removals)
             text = f'Topic "{topic}" has a segment that began {age} ago. {consequences}'
             notes.append((min(due_ns for due_ns, _ in removals), topic, text))
@@ -180,9 +180,3 @@ def _predict_removals(
             )
     if COMPACT in settings.policies:
         yield now_ns, "From its first check, compaction may remove the older values of its keys."
-
-
-def _describe_age(age_ns: int) -> str:
-    fitting = ((unit, size) for unit, size in _UNITS if age_ns >= 2 * size)
-    unit, size = next(fitting, ("second", 1000 * _MS))
-    return format_quantity(age_ns // size, unit)

@@ -34,10 +34,10 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from cursus.broker.runtime import Diagnostics
+from cursus.host.process_limit import PROCESS_LIMIT
 from cursus.host.processes import end_with_parent
-from cursus.host.threads import start_thread
 from cursus.server import gc_tuning, logs
-from cursus.server.child_launcher import PROCESS_LIMIT
+from cursus.server.background import start_background_thread
 from cursus.server.context.auth import WILDCARD
 from cursus.server.monitoring.readiness import describe_refusal
 from cursus.server.network import listener
@@ -145,7 +145,9 @@ def _read_start_request(parent: socket.socket) -> Any:
     with parent.makefile("rb") as lines:
         if not (line := lines.readline()):
             sys.exit(0)
-    if not start_thread(partial(_exit_when_closed, parent)):
+    try:
+        start_background_thread(partial(_exit_when_closed, parent), "parent")
+    except RuntimeError:
         _send_to_parent(parent, problem=PROCESS_LIMIT)
         sys.exit(1)
     return json.loads(line)

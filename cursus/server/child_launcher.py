@@ -14,9 +14,9 @@ import subprocess
 from contextlib import ExitStack, suppress
 from typing import IO, Final
 
+from cursus.host.process_limit import PROCESS_LIMIT
 from cursus.host.processes import python_command
 
-PROCESS_LIMIT: Final = "the account has reached its limit of processes (ulimit -u)"
 #: NumPy would start threads, and uvicorn fails if an inherited WEB_CONCURRENCY is no number.
 _ENVIRONMENT: Final = {"OPENBLAS_NUM_THREADS": "1", "WEB_CONCURRENCY": "1"}
 

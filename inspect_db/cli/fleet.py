@@ -17,6 +17,7 @@ import click
 
 from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
+from cursus.console.progress import counted_stage
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
@@ -223,31 +224,10 @@ def _colour_status(status: str) -> str:
     return click.style(status, "green" if "clean" in status else "yellow")
 
 
-def _collect_with_progress(results: Iterable[StatusLine], total: int) -> Iterable[StatusLine]:
-    """Collect the results. Meanwhile, show a progress bar if stderr is a terminal."""
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        return results
-    from threading import Event
-
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
-
-    from cursus.host.threads import start_thread
-
-    columns = ("sources", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    # Rich fails if it cannot start its own threads. If ours cannot start, only the clock stops.
-    bar = Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False)
-    finished = Event()
-
-    def run_clock() -> None:
-        while not finished.wait(0.5):
-            bar.refresh()
-
-    with bar:
-        clock = start_thread(run_clock)
-        try:
-            return list(bar.track(results, total))
-        finally:
-            finished.set()
-            if clock is not None:
-                clock.join()
+def _collect_with_progress(results: Iterable[StatusLine], total: int) -> list[StatusLine]:
+    collected = []
+    with counted_stage("reading", unit="sources") as report:
+        for result in results:
+            collected.append(result)
+            report(len(collected), total)
+    return collected

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import apsw
 
 from cursus.formats import timestamps
-from cursus.host.threads import call_in_thread
+from cursus.host.threads import call_in_background
 from inspect_db import diff
 from inspect_db.datasette import databases, permissions
 from inspect_db.datasette.jobs import Signature, signature
@@ -26,7 +26,7 @@ from inspect_db.failure import Failure
 @dataclass(frozen=True, slots=True)
 class _Job:
     signatures: tuple[Signature | None, Signature | None]
-    task: asyncio.Task[diff.Comparison]
+    task: asyncio.Future[diff.Comparison]
 
 
 #: The latest comparison of each database.
@@ -51,8 +51,9 @@ async def get_comparison(datasette: Any, name: str) -> diff.Comparison | None:
     job = _jobs.get(a)
     # An outdated job must end first, so that frequent builds cannot pile up threads.
     if job is None or (job.task.done() and (job.signatures != signatures or _has_failed(job))):
-        work = call_in_thread(_compare, datasette, a, b)
-        job = _jobs[a] = _Job(signatures, asyncio.create_task(work))
+        # With ``asyncio.to_thread``, Ctrl-C would wait for the end of the comparison.
+        work = call_in_background(lambda: _compare(datasette, a, b))
+        job = _jobs[a] = _Job(signatures, asyncio.wrap_future(work))
     await asyncio.wait([job.task], timeout=datasette.setting("sql_time_limit_ms") / 1000)
     if not job.task.done() or job.signatures != signatures:
         raise PageNotFound("the comparison is still running; reload this page in a moment", 503)

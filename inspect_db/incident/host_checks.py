@@ -22,11 +22,11 @@ from typing import Any, ClassVar, Final, NamedTuple
 from cursus import layout
 from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_quantity, format_size
 from cursus.formats.recovery import replace_record
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN_DIRECTORY, Account
-from cursus.host.room import DiskSpace, format_mib
+from cursus.host.room import DiskSpace
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
@@ -225,7 +225,8 @@ def _offer_free_space(
     if 2 * size < space.total - space.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
         return shortage.offer_type("space", f"{fact} {advice}", df_command)
-    text = f"{fact} The broker's own data takes {format_mib(size)} of {format_mib(space.total)}."
+    share = f"{format_size(size, 'MiB')} of {format_size(space.total, 'MiB')}"
+    text = f"{fact} The broker's own data takes {share}."
     if shortage.offer_type is _NearlyFullDisk and (
         topic := _find_largest_expiring_topic(evidence, plan)
     ):

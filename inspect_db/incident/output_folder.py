@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from cursus.console.terminal import format_size
 from cursus.evidence.fs.identity import is_inside
 from cursus.host import access, mounts
-from cursus.host.room import DiskSpace, format_mib
+from cursus.host.room import DiskSpace
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.bootstrap import cutover
@@ -102,7 +103,7 @@ def choose_directory(
         reserve = ", including the minimum free space of the broker that a recovery runs"
     raise NoOutputDirectory(
         "Change to a directory on persistent storage that this account can write and that has "
-        f"{format_mib(max(bytes_to_ask_for, MIN_FREE_BYTES))} free{reserve}. "
+        f"{format_size(max(bytes_to_ask_for, MIN_FREE_BYTES), 'MiB')} free{reserve}. "
         f"In a container, that is a second volume. "
         f"There is no place for new files now: {', and '.join(reasons)}."
     )

@@ -18,6 +18,7 @@ from cursus.evidence.checksums import may_fail_checksum
 from cursus.evidence.fs.location import Location
 from cursus.evidence.inventory import InventoryError
 from cursus.formats import timestamps
+from cursus.host.process_limit import explain_thread_limit
 from cursus.host.processes import connect_to_parent
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import find_signs_of_loss, select_faults
@@ -59,7 +60,7 @@ def compute_verdict(
     # With this name, the texts and commands are about the log directory.
     source = log_dir if new_backup is None else Location(new_backup, name=log_dir)
     try:
-        with open_and_check(source, config, now) as (evidence, plan):
+        with explain_thread_limit(Failure), open_and_check(source, config, now) as (evidence, plan):
             if new_backup is None:
                 return _to_json(_assess(evidence, plan, config, settings, fill_from))
             plan, gaps = separate_gaps(plan)

@@ -62,6 +62,7 @@ from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.evidence.live_copy import freeze_backups
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
+from cursus.host.process_limit import explain_thread_limit
 from cursus.replay import verdict_text
 from cursus.replay.interfaces import Evidence
 from cursus.replay.openings import Action, FileOutcome
@@ -267,7 +268,7 @@ def assess_safely(
             same_topics=same_topics,
             is_only_a_check=is_only_a_check,
         )
-        with stage("computing the impact"):
+        with stage("computing the impact"), explain_thread_limit(Failure):
             result = assess(evidence, plan, config, context)
         return result.assessment, result.offers, result.is_behind_backup, result.scrub or Scrub()
     except Failure:

@@ -23,9 +23,8 @@ from msgspec import structs
 from cursus.client import Client
 from cursus.client.network.address import Address, dial
 from cursus.client.network.connection import BrokerConnection
-from cursus.host.threads import call_in_thread
+from cursus.host.process_limit import PROCESS_LIMIT
 from cursus.server.child_launcher import (
-    PROCESS_LIMIT,
     PrivateChild,
     describe_start_error,
     encode_start_request,
@@ -171,7 +170,7 @@ class PrivateBroker:
         self._ports = None
         self._child.process.terminate()
         await self._watch_task
-        if self._problem is not None or await call_in_thread(self._child.process.wait) != 0:
+        if self._problem is not None or await asyncio.to_thread(self._child.process.wait) != 0:
             raise self.make_failure("did not shut down in order")
         await self.close()
 

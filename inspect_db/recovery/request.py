@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from cursus import layout
+from cursus.console.terminal import format_size
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery.expectations import Expectations
-from cursus.host.room import DiskSpace, format_mib
+from cursus.host.room import DiskSpace
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
@@ -84,9 +85,9 @@ class RecoveryRequest:
         disk = DiskSpace.measure(parent)
         if not disk.has_space_for(size + (reserve := disk.reserve(limits))):
             raise Failure(
-                f"{parent} has {format_mib(disk.free)} free, but the recovery "
-                f"needs about {format_mib(size)}, "
-                f"and it runs a broker there, which keeps {format_mib(reserve)} free "
+                f"{parent} has {format_size(disk.free, 'MiB')} free, but the recovery "
+                f"needs about {format_size(size, 'MiB')}, "
+                f"and it runs a broker there, which keeps {format_size(reserve, 'MiB')} free "
                 "(storage_min_free_bytes and storage_min_free_percent). Free some space, or choose "
                 "another disk with -o"
             )

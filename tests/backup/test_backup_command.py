@@ -225,16 +225,6 @@ def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path,
     assert validate(again, capsys) == ""
 
 
-def test_without_threads_the_caller_copies_and_reports(broker, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("cursus.host.threads.start_thread", lambda _: None)
-    monkeypatch.setattr(copy_files, "_REPORT_SECONDS", 0)
-    seen = []
-    made = back_up(str(broker.log_dir), str(tmp_path / "new"), lambda *sizes: seen.append(sizes))
-    assert made.running
-    assert any(0 < done < size for done, size in seen)
-    assert validate(tmp_path / "new", capsys) == ""
-
-
 def test_a_backup_equals_its_source(copy, tmp_path) -> None:
     (copy / layout.CHECKSUM_LIST).write_text("outdated")
     again = back_up(str(copy), str(tmp_path / "again")).path

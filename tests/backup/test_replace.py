@@ -73,8 +73,23 @@ def interrupt(at, source="backup"):
         found.execute()
 
 
+def test_without_threads_nothing_is_changed(monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    old = files("log", without=[LOCK])
+    with (  # noqa: PT012
+        pytest.raises(trees.ReplaceError, match="limit of processes"),
+        replacement("log", "backup", "archive") as found,
+    ):
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+        found.execute()
+    assert (found.unfinished, os.path.exists("archive")) == (False, False)
+    assert files("log", without=[LOCK]) == old
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("trouble", [None, "full disk", "Ctrl-C", "no threads"])
+@pytest.mark.parametrize("trouble", [None, "full disk", "Ctrl-C"])
 def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
     monkeypatch.setattr(threads, "MANY_FILES", 2)
     old, copiers, meeting = files("log"), set(), threading.Barrier(2)
@@ -85,25 +100,20 @@ def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
         with lock:
             first = len(copiers) < 2 and threading.current_thread() not in copiers
             copiers.add(threading.current_thread())
-        if first and trouble != "no threads":
+        if first:
             meeting.wait(60)
         if trouble in errors and operation.path.endswith(LOG):
             raise errors[trouble]
 
-    def refuse(_):
-        raise RuntimeError("can't start new thread")
-
     lock = threading.Lock()
     errors = {"full disk": OSError(errno.ENOSPC, "No space"), "Ctrl-C": KeyboardInterrupt()}
-    if trouble == "no threads":
-        monkeypatch.setattr(threading.Thread, "start", refuse)
     expected = pytest.raises((trees.ReplaceError, KeyboardInterrupt))
     with (
         expected if trouble in errors else nullcontext(),
         replacement("log", "backup", "archive", disk=Durable(observe)) as found,
     ):
         found.execute()
-    assert (len(copiers) > 1, found.unfinished) == (trouble != "no threads", trouble in errors)
+    assert (len(copiers) > 1, found.unfinished) == (True, trouble in errors)
     assert {it for it in copiers if it.is_alive()} <= {threading.current_thread()}
     assert replace(*WHOLE)[0] == 0
     assert files("log", without=[LOCK, layout.RESTORE_HISTORY]) == files(

@@ -1,17 +1,15 @@
-"""A repeated option drops nothing in silence, in any of the three programs."""
+"""A repeated option adds a value or replaces it, and is refused where that would mislead."""
 
-import json
 import shlex
 import shutil
 
 import pytest
+from support import database_help
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
 from cursus.formats.record import Record
 from inspect_db.cli.program import run as inspect_db
-
-LAST = "warning: {} takes one value, so only the last one is used"
 
 
 @pytest.fixture
@@ -28,30 +26,36 @@ def store(tmp_path, monkeypatch):
             runtime.storage.commit_offsets(f"of-{topic}", topic, {0: 1})
 
 
-def test_cursus_names_the_value_that_it_uses(broker, cursus):
+def test_the_last_value_counts(broker, cursus):
     created = cursus(*shlex.split("topic create t --partitions 3 --partitions=2 --json --json"))
-    assert (created.json["partitions"], created.err) == (2, LAST.format("--partitions") + ": 2\n")
-    assert cursus("topic", "list", "--tls", "--no-tls").err == LAST.format("--tls") + ": --no-tls\n"
-    assert not cursus(
-        *shlex.split("consume t --until end --until end --partition 0 --partition 1")
-    ).err
-    assert not cursus("produce", "t", "--key", "--key", "--acks", "1").err
-    assert not cursus("serve", "--tls", "--tls", "true", "--help").err
-    said = cursus("topic", "list", "--token", "s3cret1", "--token", "s3cret2").err
-    assert LAST.format("--token") in said
-    assert "s3cret" not in said
+    assert (created.json["partitions"], created.err) == (2, "")
 
 
-@pytest.mark.slow
-def test_the_other_programs_name_it_too(store, capfd):
+def test_the_storage_tool_uses_the_last_value_as_upstream_does(store, capfd):
     assert storage.main(["orphan", "inspect", "-log-dir", "none", "--log-dir=old"]) == 0
-    assert capfd.readouterr().err == LAST.format("--log-dir") + ": old\n"
-    assert inspect_db(["build", "old", "-o", "a.db", "--output", "b.db"]) == 0
-    assert LAST.format("--output") + ": b.db\n" in capfd.readouterr().err
-    inspect_db(shlex.split("query b.db --sql 'select :a as a' -p a=x -p a=y --json"))
-    out, err = capfd.readouterr()
-    assert json.loads(out) == [{"a": "y"}]
-    assert LAST.format("a") + ": y\n" in err
+    assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("words", "option"),
+    [
+        ("topic create t --read-acl alice --read-acl bob", "--read-acl"),
+        ("topic alter t --write-acl alice --write-acl bob", "--write-acl"),
+        ("offset reset g --to earliest --topic a --topic b", "--topic"),
+        ("offset reset --from a.json --from b.json", "--from"),
+        ("restore saved --expect a.json --expect b.json", "--expect"),
+    ],
+)
+def test_values_that_seem_to_add_up_are_refused(words, option, broker, cursus):
+    done = cursus(*words.split())
+    assert done.status == 2
+    assert f"'{option}': this option cannot be repeated" in done.err
+
+
+def test_a_parameter_of_a_query_takes_one_value(capfd):
+    database = str(database_help.database_of("small-healthy"))
+    assert inspect_db(["query", database, "--sql", "select :a", "-p", "a=x", "-p", "a=y"]) == 2
+    assert "'a' takes one value, but has several" in capfd.readouterr().err
 
 
 @pytest.mark.slow

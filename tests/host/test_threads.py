@@ -1,54 +1,48 @@
-"""File work gets done with as many threads as the system permits, even with none."""
+"""File work is shared among threads, and ends promptly after an error."""
 
-import asyncio
+import subprocess
+import sys
 import threading
 
 import pytest
 
-from cursus.host.threads import FileThreads, call_in_thread
+from cursus.host.process_limit import explain_thread_limit
+from cursus.host.threads import call_in_background, for_each_file
 
 
-@pytest.fixture(params=[0, 1, 3])
-def permitted(request, monkeypatch):
-    left, start = [None] * request.param, threading.Thread.start
-
-    def start_if_permitted(thread):
-        if not left:
-            raise RuntimeError("can't start new thread")
-        left.pop()
-        start(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start_if_permitted)
-    return request.param
+def test_each_of_many_files_is_handled_once_and_no_thread_stays():
+    before, calls = threading.active_count(), []
+    for_each_file(calls.append, range(1000))
+    assert sorted(calls) == list(range(1000))
+    assert threading.active_count() == before
 
 
-def test_each_job_runs_once_and_no_thread_stays(permitted):
-    calls = []
+def test_the_first_error_stops_the_long_calls_and_no_further_one_begins():
+    stop, calls = threading.Event(), []
 
-    def square(number):
-        calls.append(threading.current_thread())
-        return number * number
+    def work(number):
+        calls.append(number)
+        if number == 2:
+            raise OSError("the first")
+        assert stop.wait(60)
+        raise InterruptedError
 
-    with FileThreads(3) as threads:
-        assert list(threads.map(square, range(5))) == [0, 1, 4, 9, 16]
-        with pytest.raises(ZeroDivisionError):
-            threads.submit(divmod, 1, 0).result()
-    assert len(calls) == 5
-    assert [it for it in calls if it.is_alive()] == [threading.current_thread()] * 5 * (
-        not permitted
-    )
+    with pytest.raises(OSError, match="the first"):
+        for_each_file(work, range(1000), stop=stop)
+    assert max(calls) <= 3
 
 
-def test_jobs_that_have_not_begun_can_be_cancelled():
-    threads, begun, go_on = FileThreads(1), threading.Event(), threading.Event()
-    first = threads.submit(lambda: begun.set() or go_on.wait(60))
-    second = threads.submit(pytest.fail)
-    assert begun.wait(60)
-    threads.shutdown(wait=False, cancel_futures=True)
-    go_on.set()
-    threads.shutdown()
-    assert (first.result(), second.cancelled()) == (True, True)
+def test_a_call_in_the_background_gives_its_result_or_its_error():
+    assert call_in_background(lambda: divmod(7, 2)).result(60) == (3, 1)
+    with pytest.raises(ZeroDivisionError):
+        call_in_background(lambda: divmod(7, 0)).result(60)
 
 
-def test_a_coroutine_gets_the_result(permitted):
-    assert asyncio.run(call_in_thread(divmod, 7, 2)) == (3, 1)
+def test_a_call_in_the_background_does_not_delay_the_exit():
+    program = "import signal, cursus.host.threads as it; it.call_in_background(signal.pause)"
+    subprocess.run([sys.executable, "-c", program], timeout=60, check=True)
+
+
+def test_another_runtime_error_is_not_taken_for_the_limit_of_processes():
+    with pytest.raises(RuntimeError, match="a bug"), explain_thread_limit(SystemExit):
+        raise RuntimeError("a bug")

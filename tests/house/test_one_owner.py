@@ -17,8 +17,6 @@ EXEMPT = {
     "cursus/storage/disk/durable.py": "a thread may append while the fsync of another one fails",
     "cursus/console/progress.py": "only asks whether it runs in the main thread",
     "cursus/evidence/fs/hashing.py": "hashes the files of a backup, which a broker never does",
-    "cursus/host/threads.py": "the threads of hashing.py",
-    "cursus/host/processes.py": "tells hashing.py the number of cores",
     "cursus/storage/blocking_lock.py": "threads take turns on the blocking engine",
     "cursus/storage/disk/loop_affinity.py": "only asks which thread is calling",
     "cursus/storage/blocking_loop.py": "notes which thread runs it, as every event loop does",

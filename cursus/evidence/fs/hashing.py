@@ -5,24 +5,23 @@ reads as zeros and is not stored.
 """
 
 import hashlib
+import os
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import lru_cache
 from threading import Event
 from typing import Final
 
 from cursus import layout
 from cursus.console import progress
-from cursus.host.processes import count_cores
-from cursus.host.threads import FileThreads
 from cursus.replay.interfaces import ByteSource, Evidence, OpenSource
 
 _CHUNK_BYTES: Final = 1 << 20
 _ZEROS: Final = memoryview(bytes(_CHUNK_BYTES))
 #: Hashing a smaller file takes less time than waking a thread.
 _MIN_THREAD_BYTES: Final = 1 << 18
-_THREADS: Final = min(count_cores(), 4)
+_THREADS: Final = min(os.process_cpu_count() or 1, 4)
 
 #: A digest, or why the file could not be read.
 Digest = bytes | OSError
@@ -52,7 +51,7 @@ def hash_files(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str,
     """
     pending: deque[tuple[str, Future[Digest]]] = deque()
     stop = Event()
-    with FileThreads(_THREADS) as pool:
+    with ThreadPoolExecutor(_THREADS) as pool:
         try:
             for path in paths:
                 pending.append((path, _start_hashing(pool, evidence, path, stop)))
@@ -68,7 +67,9 @@ def hash_files(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str,
             stop.set()
 
 
-def _start_hashing(pool: FileThreads, evidence: Evidence, path: str, stop: Event) -> Future[Digest]:
+def _start_hashing(
+    pool: ThreadPoolExecutor, evidence: Evidence, path: str, stop: Event
+) -> Future[Digest]:
     future: Future[Digest] = Future()
     try:
         source = evidence.open(path)  # only one thread may open files of the evidence

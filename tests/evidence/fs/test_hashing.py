@@ -31,13 +31,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("threads", [True, False])
-def test_digests_are_those_of_the_content(folder, monkeypatch, threads):
-    def refuse(_thread):
-        raise RuntimeError("can't start new thread")
-
-    if not threads:
-        monkeypatch.setattr(threading.Thread, "start", refuse)
+def test_digests_are_those_of_the_content(folder):
     with LogDirectory.at(str(folder)) as evidence:
         *found, (_, error) = hash_files(evidence, [*FILES, "absent"])
     assert found == [(it, hashlib.sha256((folder / it).read_bytes()).digest()) for it in FILES]

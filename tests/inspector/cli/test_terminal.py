@@ -164,12 +164,11 @@ def test_the_commands_of_the_shell() -> None:
     assert "no command .nonsense" in pipe_into_shell(".nonsense").stderr
 
 
-#: The program on a disk so slow that the line is drawn after every read.
+#: The program on a disk so slow that the bar is drawn after every read.
 SLOW_DISK = """
 import os, signal
 os.environ["OPENBLAS_NUM_THREADS"] = "1"
-from cursus.console import progress_line as line
-from cursus.console import progress
+from cursus.console import progress, progress_bar
 from inspect_db.cli.program import main
 
 def count(size, count=progress.count_bytes):
@@ -177,8 +176,8 @@ def count(size, count=progress.count_bytes):
     assert len(os.listdir("/proc/self/task")) == 1  # a thread would forbid the fork of a scan
     assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)  # a signal would interrupt file calls
 
-progress.count_bytes, progress.INTERVAL = count, 0
-line.show_on_terminal(delay=0)
+progress.count_bytes, progress.INTERVAL, progress_bar.DELAY = count, 0, 0
+progress_bar.show_on_terminal()
 main()
 """
 
@@ -187,8 +186,8 @@ main()
 @pytest.mark.parametrize(
     ("words", "shown", "result"),
     [
-        (["verdict"], r"checking \[[#-]{20}\] \d+\.\d of \d+\.\d MB", "STARTS CLEAN"),
-        (["salvage", "-o", "saved"], r"(?s)checking \[.*saving", "SAVED COMPLETELY"),
+        (["verdict"], r"checking .*━.* \d+% of [\d.]+ [KM]iB", "STARTS CLEAN"),
+        (["salvage", "-o", "saved"], r"(?s)checking .*saving", "SAVED COMPLETELY"),
         (["build", "-o", "a.db"], r"building.*reading", "Loaded 2,708 records"),
     ],
 )

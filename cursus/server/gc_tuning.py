@@ -26,7 +26,7 @@ _M_ARENA_MAX: Final = -8
 _TRIM_SECONDS: Final = 10
 #: Share of the time that our own full collections may take. They stop all clients.
 _COLLECTING_SHARE: Final = 1e-4
-#: The default arguments of :func:`gc.set_threshold`.
+#: The arguments of :func:`gc.set_threshold` for a ready broker. Python's are 2000, 10, 10.
 _THRESHOLDS: Final = 700, 10, 10
 #: Number of descriptors that the broker asks for, if the hard limit permits it.
 _DESCRIPTORS: Final = 1 << 16
@@ -74,8 +74,8 @@ def _tune_process() -> None:
 def freeze_startup_objects() -> None:
     """Exclude all objects that exist after startup from garbage collection.
 
-    Most of them exist until the broker stops. From now on, collect as often as Python does: a
-    closed connection is a reference cycle with large buffers, and would otherwise stay for days.
+    Most of them exist until the broker stops. From now on, collect often: a closed connection is a
+    reference cycle with large buffers, and would otherwise stay for days.
     """
     return_freed_memory()  # the first requests would add their memory to that of the check
     gc.freeze()

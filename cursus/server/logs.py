@@ -9,6 +9,7 @@ Source: docs/spec/broker.md, section 10.
 import json
 import logging
 import time
+import traceback
 from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 from typing import Final
@@ -70,6 +71,18 @@ def set_up(level: str, log_format: str = "text") -> None:
     # Hide the messages of the HTTP servers about their startup, and about each invalid request.
     logging.getLogger("uvicorn").setLevel(logging.ERROR)
     logging.getLogger("asyncio").setLevel(max(_LEVELS[level], logging.INFO))
+    _load_traceback_modules()
+
+
+def _load_traceback_modules() -> None:
+    """Format a traceback, because Python imports modules for the first one.
+
+    Later, there may be no free descriptor for that. A missing attribute needs the most modules.
+    """
+    try:
+        raise AttributeError(name="missing", obj=logging)
+    except AttributeError as error:
+        traceback.format_exception(error)
 
 
 def warn_at_any_level(log: logging.Logger, text: str) -> None:

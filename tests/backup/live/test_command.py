@@ -8,13 +8,14 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 from server.running import wait_for
+from support.late_imports import build_watched_program, read_late_imports
 
+from backup.live.conftest import COMPACTING, wait_for_compaction
 from cursus import layout
 from cursus.backup.live import directory
 from cursus.backup.live.rules import RefusedError
@@ -24,14 +25,22 @@ from cursus.cli.main import main
 
 UPDATE = "cursus backup --log-dir logs --update"
 NIGHTLY = "cursus backup --log-dir logs --series series"
+WATCH_UPDATES = """
+from cursus.backup.live.update import LiveCopy
+LiveCopy.update = watch_from(LiveCopy.update)
+"""
 
 
 @contextmanager
 def running_service(shop, every="50ms", **variables):
-    """Yield a function that waits for the next line with some words, and returns all lines."""
-    output = shop.root / "output"
-    program = Path(sys.executable).with_name("cursus")
-    words = [program, *UPDATE.split()[1:], "live", "--every", every]
+    """Yield a function that waits for the next line with some words, and returns all lines.
+
+    The service must import nothing after its first update has begun.
+    """
+    output, imports = shop.root / "output", shop.root / "imports"
+    imports.unlink(missing_ok=True)
+    program = build_watched_program(imports, WATCH_UPDATES)
+    words = [sys.executable, *program, *UPDATE.split()[1:], "live", "--every", every]
     env = os.environ | variables
 
     def wait_for_line(text):
@@ -46,6 +55,7 @@ def running_service(shop, every="50ms", **variables):
             yield wait_for_line
         finally:
             process.kill()
+    assert read_late_imports(imports) == []
 
 
 def wait_for_updates(shop):
@@ -121,6 +131,20 @@ def test_the_service_waits_for_the_broker_and_for_its_disk(shop):
         lines = wait_for_line("Copied")
     assert sum(line.startswith("Copied") for line in lines) == 3
     assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.slow
+def test_the_service_imports_nothing_for_rewritten_files_or_a_damaged_log(shop):
+    shop.send("prices", 10, key="tea")
+    with running_service(shop) as wait_for_line:
+        wait_for_updates(shop)
+        shop.start(**COMPACTING)
+        shop.transact()
+        wait_for_compaction(shop.list_logs("prices")[0])
+        wait_for_updates(shop)
+        with shop.list_logs("orders")[-1].open("ab") as log:
+            log.write(b"no record" * 100)
+        wait_for_line("no broker would start")
 
 
 @pytest.mark.parametrize(("took", "pause"), [(1, 59), (30, 270), (1000, 2600)])

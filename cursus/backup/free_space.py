@@ -8,7 +8,8 @@ import errno
 from typing import Final
 
 from cursus.backup.copy_files import BackupError
-from cursus.host.room import DiskSpace, format_mib, shares_free_space
+from cursus.console.terminal import format_size
+from cursus.host.room import DiskSpace, shares_free_space
 
 #: Space for the writes of the broker and of the copying threads between two checks.
 _MARGIN: Final = 8 << 20
@@ -46,7 +47,7 @@ class Reserve:
         if self._already_below and shares_free_space(parent, log_dir):
             self.warning = (
                 f"the backup is on the disk of {log_dir}, where less than "
-                f"{format_mib(self._minimum)} is "
+                f"{format_size(self._minimum, 'MiB')} is "
                 "free. With the default settings, a broker rejects writes there"
             )
 
@@ -58,12 +59,12 @@ class Reserve:
         if not space.has_space_for(needed + self._limit) and shares_free_space(
             self._parent, self._log_dir
         ):
-            needs = f"the backup needs {format_mib(needed)}, " if needed else ""
+            needs = f"the backup needs {format_size(needed, 'MiB')}, " if needed else ""
             assumption = " with the default settings" if self._assumed else ""
             raise _ReserveError(
                 f"{self._parent} is on the broker's disk: "
-                f"{needs}{format_mib(space.free)} is free, and "
-                f"{format_mib(self._limit)} must stay free, or the broker rejects writes"
+                f"{needs}{format_size(space.free, 'MiB')} is free, and "
+                f"{format_size(self._limit, 'MiB')} must stay free, or the broker rejects writes"
                 f"{assumption}. "
                 "Choose another disk, or free up space"
             )

@@ -9,11 +9,9 @@ no other thread may change it during the call.
 Source: docs/spec/segments.md, section 20.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from fastcrc.crc32 import iscsi
 
-#: A wrapper function would cost about as much as the checksum of a small record. The library's own
-#: annotation is not used, because it does not accept NumPy's arrays in Python 3.11.
-crc32c: Final[Callable[..., int]] = iscsi
+#: A wrapper function would cost about as much as the checksum of a small record.
+crc32c: Final = iscsi

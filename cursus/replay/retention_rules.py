@@ -6,10 +6,10 @@ last write. So closing it never lets retention remove a record that is younger t
 These rules open no files. The broker, the forecast of ``cursus replace`` and the verdict all use
 them. Times are in nanoseconds since 1970. A limit of 0 or less means no limit.
 
-The second half of the module writes a warning for upgrades. Retention and compaction never touch
-the active segment, and earlier releases could leave a segment active long after its roll time. This
-broker closes such an *overdue* segment, so records that have survived for months may be removed
-soon after it starts. :func:`describe_overdue` tells the operator which topics are affected.
+The second half of the module writes a warning. Retention and compaction never touch the active
+segment, and a stored directory can have one that is active long after its roll time. The broker
+closes such an *overdue* segment, so records that have survived for months may be removed soon
+after it starts. :func:`describe_overdue` tells the operator which topics are affected.
 
 Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 95.
 """

@@ -67,9 +67,8 @@ class RecoveryRequest:
 
         Only the names, sizes and times of files are used.
         """
-        hasher = hashlib.sha256(ascii((self.broker_settings, self.expected)).encode())
-        if self.commits_offsets:  # otherwise the digest is that of earlier releases
-            hasher.update(b"--commit-offsets")
+        options = self.broker_settings, self.expected, self.commits_offsets
+        hasher = hashlib.sha256(ascii(options).encode())
         for topic in sorted(set(self.same_topics)):
             hasher.update(ascii(topic).encode())
         for input_path in (self.source, *self.fill_from):

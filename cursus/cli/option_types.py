@@ -11,25 +11,8 @@ from typing import Any, Final
 
 import click
 
-_AMOUNT: Final = re.compile(r"([-+]?(?:\d{1,30}(?:\.\d{0,30})?|\.\d{1,30})) ?([a-z]+)", re.ASCII)
-_MILLISECONDS: Final = {
-    name: size
-    for size, names in (
-        (1, "ms"),
-        (1000, "s sec second seconds"),
-        (60_000, "m min minute minutes"),
-        (3_600_000, "h hour hours"),
-        (86_400_000, "d day days"),
-        (604_800_000, "w week weeks"),
-    )
-    for name in names.split()
-}
-#: ``1G`` is missing, because it is 10⁹ in some programs and 2³⁰ in others.
-_BYTES: Final = {
-    **dict.fromkeys(("b", "byte", "bytes"), 1),
-    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
-    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
-}
+from cursus.formats.units import DURATIONS, SIZES, parse_amount
+
 _ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|[nrt0\\{])")
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"0": b"\0"}
 
@@ -45,12 +28,7 @@ class Amount(click.ParamType):  # type: ignore[type-arg]  # generic only in rece
 
     def parse_with_unit(self, text: str) -> Decimal | None:
         """Return the amount in the unit of the option, or ``None`` if the text has no unit."""
-        match = _AMOUNT.fullmatch(text.strip().lower())
-        if match is None or match[2] not in self._units:
-            return None
-        if match[2] == "m" and "M" in text:  # it may mean months
-            return None
-        return Decimal(match[1]) * self._units[match[2]] / self._units[self._unit]
+        return parse_amount(text, self._units, self._unit)
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -88,10 +66,10 @@ class _TimeLimit(Amount):
         return seconds
 
 
-HOURS: Final = Amount("duration", _MILLISECONDS, "hours", "12h or 7d")
-MILLISECONDS: Final = Amount("duration", _MILLISECONDS, "ms", "500ms, 5s or 2min")
-SECONDS: Final = _TimeLimit("duration", _MILLISECONDS, "seconds", "500ms, 5s or 2min")
-BYTES: Final = Amount("size", _BYTES, "bytes", "4096, 1GB (1000³ bytes) or 1GiB (1024³ bytes)")
+HOURS: Final = Amount("duration", DURATIONS, "hours", "12h or 7d")
+MILLISECONDS: Final = Amount("duration", DURATIONS, "ms", "500ms, 5s or 2min")
+SECONDS: Final = _TimeLimit("duration", DURATIONS, "seconds", "500ms, 5s or 2min")
+BYTES: Final = Amount("size", SIZES, "bytes", "4096, 1GB (1000³ bytes) or 1GiB (1024³ bytes)")
 
 
 def one_value_option(*names: str, **settings: Any) -> Callable[..., Any]:

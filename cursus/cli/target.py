@@ -278,8 +278,7 @@ def run_with_client(target: Target, work: Callable[[Client], Awaitable[int | Non
     """Connect and run ``work``. Exit with its exit code, or with the exit code for its error."""
     import asyncio
 
-    from cursus.client import CursusError
-    from cursus.client.errors import is_outcome_unknown
+    from cursus.client import CursusError, OutcomeUnknown
 
     async def main() -> int | None:
         async with target.create_client() as client:
@@ -294,7 +293,7 @@ def run_with_client(target: Target, work: Callable[[Client], Awaitable[int | Non
             status = asyncio.run(main())
     except CursusError as error:
         print_message(f"error: {format_error_with_hint(error)}")
-        status = EXIT_OUTCOME_UNKNOWN if is_outcome_unknown(error) else EXIT_REFUSED
+        status = EXIT_OUTCOME_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     if status:

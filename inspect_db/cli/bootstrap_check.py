@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.cli.help_layout import Command
+from cursus.cli.option_types import one_value_option
 from cursus.cli.target import Target, format_error_with_hint, target_options
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message, write_json, write_rows
@@ -52,28 +53,38 @@ async def wait_for_restart(client: Client, restart_seconds: float) -> str | None
     return None
 
 
-async def _run_checks(
+def _run_checks(
     target: Target, health: str, metrics: str, expected: Expectations, restart_seconds: float
 ) -> Checks:
-    from cursus.host.threads import call_in_thread
+    """Run all checks. The HTTP requests are outside the event loop, so Ctrl-C ends them at once."""
+    import asyncio
 
     checks = Checks()
-    await call_in_thread(check_ready, checks, health)
-    await call_in_thread(check_recovery, checks, metrics)
+    check_ready(checks, health)
+    check_recovery(checks, metrics)
+    if asyncio.run(_check_with_client(checks, target, expected, restart_seconds)):
+        check_ready(checks, health)
+    return checks
+
+
+async def _check_with_client(
+    checks: Checks, target: Target, expected: Expectations, restart_seconds: float
+) -> bool:
+    """Return whether the checks came as far as the restart."""
     async with target.create_client() as client:
         await check_definitions(checks, client, expected)
-        if not checks.failed:
-            restart = partial(wait_for_restart, client, restart_seconds)
-            await commit_and_restart(checks, client, restart, [t.topic for t in expected.topics])
-            await call_in_thread(check_ready, checks, health)
-    return checks
+        if checks.failed:
+            return False
+        restart = partial(wait_for_restart, client, restart_seconds)
+        await commit_and_restart(checks, client, restart, [t.topic for t in expected.topics])
+        return True
 
 
 @click.command("bootstrap-check", cls=Command)
 @target_options
 @click.option("--health", metavar="URL", help="URL of /ready. Default: port 9080 of the broker.")
 @click.option("--metrics", metavar="URL", help="URL of /metrics. Default: port 9100 of the broker.")
-@click.option(
+@one_value_option(
     "--expect",
     required=True,
     metavar="FILE",
@@ -108,8 +119,6 @@ def command(
     The exit code is 0 if all checks succeeded, 1 if a check failed, and 3 if a check was not
     possible.
     """
-    import asyncio
-
     from cursus.client import CursusError
     from cursus.client.network.address import parse_address
     from cursus.formats.recovery.expectations import decode
@@ -122,14 +131,12 @@ def command(
         raise Failure(str(error)) from error
     url_host = f"[{host}]" if ":" in host else host
     try:
-        checks = asyncio.run(
-            _run_checks(
-                target,
-                health or f"http://{url_host}:9080/ready",
-                metrics or f"http://{url_host}:9100/metrics",
-                expected,
-                wait,
-            )
+        checks = _run_checks(
+            target,
+            health or f"http://{url_host}:9080/ready",
+            metrics or f"http://{url_host}:9100/metrics",
+            expected,
+            wait,
         )
     except CursusError as error:
         raise Failure(format_error_with_hint(error)) from error

@@ -125,9 +125,14 @@ def command(
     from cursus.host.user_files import read_limited
 
     try:
-        host = parse_address(target.broker)[0]
         expected = decode(read_limited(expect))
-    except (ValueError, OSError) as error:
+    except OSError as error:
+        raise Failure(f"{expect}: {error.strerror}") from None
+    except ValueError as error:
+        raise Failure(f"{expect}: {error}") from None
+    try:
+        host = parse_address(target.broker)[0]
+    except ValueError as error:
         raise Failure(str(error)) from error
     url_host = f"[{host}]" if ":" in host else host
     try:

@@ -267,10 +267,10 @@ async def a_result_comes_after_the_wait(consumer):
 
 @program(COMMITTED)
 async def a_result_comes_together_with_a_cancellation(consumer):
-    await consumer.page()
+    await consumer.ready()
     asyncio.current_task().cancel()
     await asyncio.wait_for(consumer.get(), 60)
-    with suppress(asyncio.CancelledError):  # from Python 3.12 on, it is still pending
+    with suppress(asyncio.CancelledError):  # it is still pending
         await asyncio.sleep(0)
     asyncio.current_task().uncancel()
     await consumer.close()
@@ -351,12 +351,6 @@ async def a_late_result_comes_with_its_topic(consumer):
 
     for result in asyncio.as_completed([read()]):
         assert (await result)[1].value == b"a"
-    await consumer.close()
-
-
-@program(COMMITTED)
-async def a_late_page_is_used(consumer):
-    assert next(iter(await (await left(consumer.page())))).value == b"a"
     await consumer.close()
 
 
@@ -470,12 +464,6 @@ def portal_closes_in_another_thread(consumer, call):
 @program(COMMITTED)
 def late_portal_reads_and_closes(consumer, call):
     call(consumer.get())
-    call(consumer.close())
-
-
-@program(COMMITTED)
-def late_portal_reads_a_page(consumer, call):
-    next(iter(call(consumer.page())))
     call(consumer.close())
 
 

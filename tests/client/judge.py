@@ -37,7 +37,7 @@ from cursus.wire.frame import Command
 PARTITIONS = (0, 1)
 #: Seconds between automatic commits, and for a read that is expected to find nothing.
 COMMIT_SECONDS, EMPTY_READ_SECONDS = 0.05, 0.01
-READ_METHODS = ("get", "wait_for", "get_many", "max_records", "loop", "page")
+READ_METHODS = ("get", "wait_for", "get_many", "max_records", "loop")
 #: So that the judge can also run against a release without this argument.
 HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).parameters
 WAIT_FOR_MAKES_A_TASK = sys.version_info < (3, 12)
@@ -302,12 +302,12 @@ class Programs(RuleBasedStateMachine):
                 for record in records:
                     self.receive(record)
             elif pending:
-                loop = runner.loop_over if way == "loop" else runner.page
                 count = min(count, pending)
                 try:
-                    await runner.run_with_timeout(loop(consumer, count, self.receive_next), seconds)
+                    loop = runner.loop_over(consumer, count, self.receive_next)
+                    await runner.run_with_timeout(loop, seconds)
                     if pending - self.count_unreceived() < count:
-                        self.mark_processed()  # the loop has asked its page for more
+                        self.mark_processed()  # the loop has asked for more, and has ended
                 except BaseException:
                     self.mark_processed()  # the loop was waiting for the next record
                     raise

@@ -78,10 +78,6 @@ class Simulated:
             if not (count := count - 1):
                 break
 
-    async def page(self, consumer, count, body):
-        for record in itertools.islice(await consumer.page() or (), count):
-            body(record)
-
     async def run_with_timeout(self, work, seconds):
         async with asyncio.timeout(seconds):
             await work
@@ -231,8 +227,6 @@ class Blocking:
     async def loop_over(self, consumer, count, body):
         for record in itertools.islice(consumer, count):
             body(record)
-
-    page = loop_over
 
     async def run_with_timeout(self, work, seconds):
         def late(*_):

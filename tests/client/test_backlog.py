@@ -33,15 +33,11 @@ async def fill(client, counts):
                 await producer.put("t", "x", partition=partition)
 
 
-async def take_from_page(consumer):
-    return next(iter(await consumer.page()))
-
-
 async def take_batch(consumer):
     return (await consumer.get_many(max_records=1))[0]
 
 
-READS = [anext, Consumer.get, take_batch, take_from_page]
+READS = [anext, Consumer.get, take_batch]
 
 
 async def count_blocked_calls(runner, call):
@@ -184,15 +180,13 @@ def test_turns_open_no_more_shared_pages_than_there_are_slots(runner, monkeypatc
     runner.run(main())
 
 
-def test_a_batch_without_a_bound_and_a_page_are_whole_fetches(runner):
+def test_a_batch_without_a_bound_is_a_whole_fetch(runner):
     async def main():
         async with runner.client() as client:
             await fill(client, [1000, 1000])
             async with Consumer(client, "t") as consumer:
                 assert len(await consumer.get_many()) == 1000
-                page = await consumer.page()
-                await asyncio.sleep(1)
-                assert len(list(page)) == 1000
+                assert len(await consumer.get_many()) == 1000
 
     runner.run(main())
 

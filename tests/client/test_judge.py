@@ -32,8 +32,8 @@ def test_programs_without_asyncio_on_a_real_broker(blocking, size):
 @pytest.mark.slow
 def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
     def by_pages(self):
-        while (page := self.portal.call(self.inner.page())) is not None:
-            yield from page.records
+        while records := self.get_many():
+            yield from records
 
     monkeypatch.setattr(sync.Consumer, "__iter__", by_pages)
     monkeypatch.setattr(Blocking, "patience", 1.0)

@@ -18,7 +18,7 @@ ASYNCIO_ONLY = {
     "Consumer": {
         *("abandon", "assignment", "status", "stop_committing"),  # docs/api.md says so
         *("require_transactional", "progress", "advance", "rewind", "rejoin"),  # for transactions
-        *("await_askers", "caller", "page", "ready"),  # for wrappers
+        *("await_askers", "ready"),  # for wrappers
     },
 }
 

@@ -323,7 +323,7 @@ class CommitTracker:
 
     # -- at a read: record the reader and its waiters --------------------------------------
 
-    def get_or_create_owner(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
+    def _get_or_create_owner(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
         """Return the :class:`RecordOwner` for a running context, with its chain of waiters.
 
         The waiters must be found now, because they cannot be seen after the context has ended. A
@@ -343,7 +343,7 @@ class CommitTracker:
             return owner
         # The usual case: one task awaits the context directly, and is sure to get its result.
         if (task := introspection.find_sole_waiting_task(context)) is not None:
-            owner.waiter = self.get_or_create_owner(task, depth + 1)
+            owner.waiter = self._get_or_create_owner(task, depth + 1)
             return owner
         unawaited_jobs: list[Job[Any]] = []  # filled by find_waiter()
         wait = introspection.find_waiter(context, unawaited_jobs)
@@ -370,7 +370,7 @@ class CommitTracker:
 
     def _set_waiter(self, owner: RecordOwner, wait: Wait | None, depth: int) -> None:
         if wait is not None:
-            owner.waiter = self.get_or_create_owner(wait.context, depth + 1)
+            owner.waiter = self._get_or_create_owner(wait.context, depth + 1)
         owner.track_wait(wait)
 
     def _on_result_requested(self, search: _WaiterSearch) -> None:
@@ -423,22 +423,20 @@ class CommitTracker:
             )
             self._try_finish_search(search)
 
-    def set_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
+    def set_reader(self, reader: ExecutionContext) -> bool:
         """Make a new reader the owner, and note the exceptions that its waiters are handling.
 
         Returns False if a search for a waiting thread has just begun. The reader must then take no
         record, await :meth:`wait_for_search`, and try again.
         """
-        if isinstance(reader, RecordOwner):
-            owner = reader
-        elif self._result_user is not None and introspection.is_read_task(reader):
+        if self._result_user is not None and introspection.is_read_task(reader):
             # The program makes a task for each read, and the watch has found the user of the last
             # result. Leave the waiter unknown, so that this result is watched too. That is faster
             # and more exact than looking for the waiter.
             owner = RecordOwner(reader)
         else:
             self.is_search_pending = False
-            owner = self.get_or_create_owner(reader)
+            owner = self._get_or_create_owner(reader)
             if self.is_search_pending:
                 return False
         self.owner, self._previous_result_user, self._result_user = owner, self._result_user, None
@@ -483,7 +481,7 @@ class CommitTracker:
             self._result_user = (
                 previous_user
                 if previous_user is not None and previous_user.context is context
-                else self.get_or_create_owner(context)
+                else self._get_or_create_owner(context)
             )
             owner.pass_to(self._result_user)
         elif owner.context is context and owner is not self.owner:

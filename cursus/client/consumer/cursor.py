@@ -21,14 +21,13 @@ The cursor moves two offsets of the partition: ``position`` follows the last del
     take() -> None         position 9, processed 9; the consumer waits for the next page
 """
 
-from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import length_hint
 from sys import exception
 
 from cursus.client import introspection
 from cursus.client.batches import Record
-from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, RecordOwner
+from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
 from cursus.formats.arguments import to_number
@@ -69,7 +68,7 @@ class Cursor:
         self.commit_tracker = CommitTracker(
             name, lambda: self.has_unprocessed, commits_on_close=commits_on_close
         )
-        self._reader: ExecutionContext | RecordOwner | None = None
+        self._reader: ExecutionContext | None = None
 
     @property
     def has_records(self) -> bool:
@@ -83,11 +82,11 @@ class Cursor:
         """Has the reader received records that do not count as processed yet?"""
         return self.unprocessed_partition is not None
 
-    def take(self, reader: ExecutionContext | RecordOwner) -> Record | None:
+    def take(self, reader: ExecutionContext) -> Record | None:
         """Mark the previous records as processed, and return the next one of the page, if any.
 
         A new reader is first reported to the commit tracker, and the method then calls itself to
-        take the record. A :class:`Page` passes its reader as a ready-made ``RecordOwner``.
+        take the record.
         """
         if reader is not self._reader:
             # wait_for() may create a task for each read. Count the task that awaits it as the
@@ -115,9 +114,7 @@ class Cursor:
         self.unprocessed_partition = None
         return None
 
-    def take_many(
-        self, reader: ExecutionContext | RecordOwner, limit: int | None
-    ) -> list[Record] | None:
+    def take_many(self, reader: ExecutionContext, limit: int | None) -> list[Record] | None:
         """Like :meth:`take`, but return the rest of the page, or at most ``limit`` records."""
         if reader is not self._reader:
             if not self._change_reader(reader):
@@ -140,7 +137,7 @@ class Cursor:
         state.position = records[-1].offset + 1
         return records
 
-    def _change_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
+    def _change_reader(self, reader: ExecutionContext) -> bool:
         """Report a new reader to the commit tracker. Return whether it may take records now.
 
         It may not if the page is exhausted, or if the tracker is still looking for a thread that
@@ -165,7 +162,7 @@ class Cursor:
             return None
         return self.commit_tracker.watch_first_use(taken)
 
-    def request_more(self, reader: ExecutionContext | RecordOwner) -> None:
+    def request_more(self, reader: ExecutionContext) -> None:
         """Mark the previous records as processed, because ``reader`` asks for more."""
         if reader is not self._reader and self.unprocessed_partition is not None:
             self.commit_tracker.warn_if_owner_failed()
@@ -200,71 +197,6 @@ class Cursor:
             self.mark_processed()
         elif outcome is CloseOutcome.NOT_PROCESSED:
             self.abandon()
-
-
-class Page:
-    """The remaining records of the cursor's page, as returned by ``Consumer.page()``.
-
-    If a loop over the page stops early, the consumer delivers the other records later.
-
-    A program can also use the list :attr:`records` without a loop, and must then not get the same
-    records from its next read. So that property gives the partition an empty iterator. But the
-    program may only have looked at ``len(page.records)``, so a later loop over the page puts the
-    real iterator back.
-    """
-
-    def __init__(self, cursor: Cursor, reader: ExecutionContext) -> None:
-        assert cursor.partition_state is not None
-        self.partition_state = cursor.partition_state
-        self._cursor = cursor
-        self._reader = cursor.commit_tracker.get_or_create_owner(reader)
-        self._records = list(self.partition_state.undelivered)
-        self._remaining = self.partition_state.undelivered = iter(self._records)
-        #: Replaces the partition's iterator after :attr:`records` has handed out the whole page.
-        self._empty: Iterator[Record] = iter([])
-
-    @property
-    def records(self) -> Sequence[Record]:
-        """All records. Unless a loop over the page follows, the consumer continues after them."""
-        is_unread = length_hint(self._remaining) == len(self._records)
-        if is_unread and self.partition_state.undelivered is self._remaining:
-            self.partition_state.undelivered = self._empty
-        return self._records
-
-    def _is_current(self) -> bool:
-        """Is the cursor still on this page? First undo the skip that :attr:`records` has made."""
-        if self.partition_state.undelivered is self._empty:
-            self.partition_state.undelivered = self._remaining
-        return (
-            self._cursor.partition_state is self.partition_state
-            and self.partition_state.undelivered is self._remaining
-        )
-
-    def _resolve_owner(self) -> RecordOwner:
-        """Return the reader on whose behalf this page takes records from the cursor.
-
-        After ``page = await create_task(consumer.page())``, that reader has ended, and the page is
-        its result. The task that now uses the page is then recorded as its successor, so that a
-        close by this task can commit the records.
-        """
-        if (owner := self._reader.find_current_owner()).has_returned(self):
-            owner.pass_to(
-                self._cursor.commit_tracker.get_or_create_owner(introspection.current_context())
-            )
-        return self._reader
-
-    def __iter__(self) -> Iterator[Record]:
-        owner = self._resolve_owner()
-        while self._is_current() and (record := self._cursor.take(owner)) is not None:
-            yield record
-
-    def take_all(self) -> Sequence[Record]:
-        """Return the records that no loop has taken.
-
-        Unused here, but programs can call it on the result of the released ``Consumer.page()``.
-        """
-        records = self._cursor.take_many(self._resolve_owner(), None) if self._is_current() else ()
-        return [] if records is None else records
 
 
 def read_max_records(limit: int | None) -> int | None:

@@ -152,15 +152,11 @@ class Partitions:
         self._turn_timer = asyncio.get_running_loop().call_later(_TURN_SECONDS, self.end_turn)
         return True
 
-    def extend_turn(self) -> None:
-        """Let the current turn last until the end of its page."""
+    def end_turn(self) -> None:
+        """Make the next read wait for :meth:`begin_turn`."""
         if self._turn_timer is not None:
             self._turn_timer.cancel()
             self._turn_timer = None
-
-    def end_turn(self) -> None:
-        """Make the next read wait for :meth:`begin_turn`."""
-        self.extend_turn()
         self._cursor.partition_state = None
 
     def _choose_next(self) -> PartitionState | None:

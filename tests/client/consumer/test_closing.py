@@ -100,7 +100,6 @@ def test_close_commits_only_finished_work_in_greenlets(address):
     [
         ("get", lambda record: record),
         ("get_many", lambda records: records[0]),
-        ("page", lambda page: next(iter(page))),
     ],
 )
 def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(
@@ -182,7 +181,6 @@ def test_a_consumer_that_does_not_commit_does_not_warn(address, caplog):
     [
         Consumer.get,
         Consumer.get_many,
-        Consumer.page,
         Consumer.close,
         Consumer.__anext__,
         cursus.AsyncConsumer.anext,
@@ -228,7 +226,7 @@ def test_a_callback_cannot_wait_for_its_own_client(address):
     client.close()
 
 
-@pytest.mark.parametrize("way", ["get", "get_many", "page"])
+@pytest.mark.parametrize("way", ["get", "get_many"])
 def test_reading_after_a_failed_task_logs_a_warning(address, caplog, way):
     async def main():
         async with Client(address) as client, Consumer(client, "t", group=f"on-{way}") as consumer:

@@ -160,27 +160,6 @@ def test_a_wrong_limit_takes_no_record(ten, most):
         assert len(consumer.get_many(max_records=10**30)) == 10
 
 
-def test_a_program_that_only_looks_at_pages_gets_on(broker, ten):
-    async def main():
-        async with Client(broker.address_text) as client, Consumer(client, "t", until="end") as c:
-            assert len((await c.page()).records) == 10
-            assert await c.page() is None
-
-    run(main())
-
-
-def test_a_page_gives_the_records_that_no_loop_has_taken(broker, ten):
-    async def main():
-        async with Client(broker.address_text) as client, Consumer(client, "t", until="end") as c:
-            page = await c.page()
-            assert next(iter(page)).offset == 0
-            assert [record.offset for record in page.take_all()] == list(range(1, 10))
-            assert not page.take_all()
-            assert await c.page() is None
-
-    run(main())
-
-
 def test_a_buffer_is_stored_as_it_was_at_the_call(broker, ten):
     async def main():
         async with Client(broker.address_text) as client:

@@ -32,7 +32,7 @@ import sys
 from asyncio import current_task
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from operator import index
 from types import ModuleType, TracebackType
 from typing import Any, Final, Literal, Self
@@ -42,7 +42,6 @@ from cursus.client.arguments import read_acks, read_interval, require_client
 from cursus.client.batches import Extras
 from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import (
-    ClientClosed,
     CursusError,
     InvalidRequest,
     NotFound,
@@ -64,7 +63,6 @@ from cursus.client.network.requests import resolve_publish_topic, to_bytes
 from cursus.client.producer.callers import CallerResolver
 from cursus.client.producer.delivery_failures import Flush, LossTracker
 from cursus.client.producer.failover import Failover
-from cursus.client.producer.overrides import call_override
 from cursus.client.producer.record_queue import (
     MAX_RECORD_SIZE,
     RECORD_OVERHEAD,
@@ -147,7 +145,7 @@ class Producer:
         self.on_answer: OnAnswer | None = None
         self.acknowledged = 0
         self._losses = LossTracker(str(client.address))
-        self._caller_resolver = CallerResolver(_BASE_PUT_CODE)
+        self._caller_resolver = CallerResolver(Producer.put.__code__)
         self._lazy_connection = LazyConnection(client)
         #: Refuses calls from a second event loop. After a fork, or when the first loop is closed,
         #: it calls :meth:`_migrate` instead.
@@ -224,9 +222,8 @@ class Producer:
         trace: TracebackType | None,
     ) -> None:
         try:
-            # If the block has closed the producer, a subclass's close() has done its work.
-            if self._record_queue.closed or not await self._call_override(self.close, _BASE_CLOSE):
-                await _BASE_CLOSE(self)
+            # A subclass's close() may put last records, which a closed producer would refuse.
+            await (Producer.close(self) if self._record_queue.closed else self.close())
         except RecordsLost as lost:
             if error is None:
                 raise
@@ -288,8 +285,6 @@ class Producer:
             if isinstance(error, RecordsLost) and error.__cause__ is not None:
                 raise error.__cause__ from None
             raise
-        if type(delivery) is not Delivery:  # from the put() of a subclass
-            return await delivery
         # This is ``await delivery``, without a second check of the event loop.
         batch = delivery._batch
         return await batch.sender.wait_for_receipt(batch, delivery._number - 1)
@@ -654,40 +649,15 @@ class Producer:
 
         Waits for a close that has already begun, and reports what a cancelled one has lost.
         """
-        if not self._affinity.check_close():
-            return
-        await self._call_override(self.flush, _BASE_FLUSH)  # it may still put records
-        await self._shut_down_producer(partial(_BASE_FLUSH, self))
+        if self._affinity.check_close():
+            await self._shut_down_producer(self.flush)
 
-    async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
-        """Call ``method`` if a subclass has overridden ``base``. Return whether the call completed.
-
-        If the override raises, send the remaining records and close, and then raise its error.
-        """
-        was_closed = self._record_queue.closed
-        try:
-            return await call_override(method, base)
-        except BaseException as error:
-            if was_closed and isinstance(error, ClientClosed):
-                # On a second close, an override that puts final records is refused. That is no
-                # failure, because the first close has sent them.
-                return False
-            if self._affinity.check_close():
-                try:  # after a cancellation, the program wants to wait no longer
-                    await self._shut_down_producer(
-                        partial(_BASE_FLUSH, self) if isinstance(error, Exception) else None
-                    )
-                except RecordsLost as lost:
-                    _attach_losses(error, lost)
-            raise
-
-    async def _shut_down_producer(self, flush: Callable[[], Awaitable[object]] | None) -> None:
-        """Refuse new records, run ``flush`` if given, and stop all tasks and the connection."""
+    async def _shut_down_producer(self, flush: Callable[[], Awaitable[object]]) -> None:
+        """Refuse new records, run ``flush``, and stop all tasks and the connection."""
         self._record_queue.close()
         async with self._closing:
             try:
-                if flush is not None:
-                    await flush()
+                await flush()
             finally:
                 await self._record_queue.stop()
                 await cancel_and_wait([self._refresh_task])
@@ -742,10 +712,6 @@ class Producer:
         self._warn_unsent()
 
 
-#: The implementations of the base class, which a subclass may have overridden.
-_BASE_PUT_CODE: Final = Producer.put.__code__
-_BASE_CLOSE: Final = Producer.close
-_BASE_FLUSH: Final = Producer.flush
 _producers: Final[WeakSet[Producer]] = WeakSet()
 
 

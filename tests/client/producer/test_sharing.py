@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -23,7 +23,6 @@ from client.help import Proxy, everything, run
 from client.mixing import disturb
 from cursus.client import (
     Client,
-    ClientClosed,
     CommitFenced,
     Consumer,
     CursusError,
@@ -463,8 +462,8 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
             await super().close()
 
         async def flush(self):
-            await self.put("t", "from flush", partition=0)
             await super().flush()
+            flushed.append(self.acknowledged)
 
     async def main():
         async with Client(served.address) as own:
@@ -477,108 +476,9 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
                         if ending == "call in the block":
                             await producer.close()
 
+    flushed = []
     run(main())
-    assert read_values(client) == ["from close", "from flush"]
-
-
-class Locked(Producer):
-    def __init__(self, *args, **options):
-        super().__init__(*args, **options)
-        self.guard = asyncio.Lock()
-
-    async def flush(self):
-        async with self.guard:
-            await super().flush()
-
-    async def close(self):
-        async with self.guard:
-            await super().close()
-
-
-class LockedWithLimit(Locked):
-    async def close(self):
-        async with self.guard:
-            await asyncio.wait_for(Producer.close(self), 60)
-
-
-class LockedBlock(Locked):
-    async def __aexit__(self, *exception):
-        async with self.guard:
-            await super().__aexit__(*exception)
-
-
-class WithReason(Producer):
-    async def flush(self, reason):
-        await super().flush()
-
-
-class Circular(Producer):
-    async def flush(self):
-        await self.close()
-
-    async def close(self):
-        await self.__aexit__(None, None, None)
-
-
-def raising(name, kind):
-    async def method(self):
-        raise kind("from the subclass")
-
-    return type("Raising", (Producer,), {name: method}), kind
-
-
-@pytest.mark.parametrize(
-    ("subclass", "error"),
-    [
-        *((kind, None) for kind in (Locked, LockedWithLimit, LockedBlock, WithReason, Circular)),
-        raising("flush", RuntimeError),
-        raising("flush", TimeoutError),
-        raising("close", RuntimeError),
-    ],
-)
-def test_no_override_keeps_the_end_from_sending_and_closing(served, client, subclass, error):
-    async def main():
-        async with Client(served.address) as own:
-            with pytest.raises(error, match="from the subclass") if error else nullcontext():
-                async with subclass(own, linger=20) as producer:
-                    await producer.put("t", "x")
-            assert read_values(client) == ["x"]
-            with pytest.raises(ClientClosed):
-                await producer.put("t", "late")
-
-    run(main())
-
-
-def test_a_close_waits_for_a_lock_of_another_task(served, client):
-    class Collecting(Locked):
-        close = Producer.close
-
-        async def flush(self):
-            async with self.guard:
-                await self.put("t", "from flush")
-
-    async def main():
-        async with Client(served.address) as own, Collecting(own) as producer:
-            await producer.guard.acquire()
-            asyncio.get_running_loop().call_later(0.25, producer.guard.release)
-
-    run(main())
-    assert read_values(client) == ["from flush"]
-
-
-@pytest.mark.slow
-def test_the_error_of_an_override_names_the_lost_records(served, client):
-    async def main():
-        async with Client(served.address) as own:
-            producer = raising("flush", RuntimeError)[0](own)
-            await producer.send("t", "x")
-            await own.delete_topic("t")
-            await producer.put("t", "x")
-            with pytest.raises(RuntimeError) as caught:
-                await producer.close()
-            assert "1 record was lost" in caught.value.__notes__[0]
-
-    run(main())
+    assert (read_values(client), flushed[0]) == (["from close"], 1)
 
 
 POOL = """

@@ -61,8 +61,8 @@ class BatchWatch:
     ``has_batch`` says whether the program has records that are neither committed nor taken back.
     """
 
-    def __init__(self, get_group: Callable[[], object], has_batch: Callable[[], bool]) -> None:
-        self._get_group = get_group
+    def __init__(self, group: str | None, has_batch: Callable[[], bool]) -> None:
+        self._group = group
         self._has_batch = has_batch
         #: What has happened to the last batch, until the program asks for more records.
         self._outcome: Literal["committed", "aborted", "skipped"] | None = None
@@ -132,4 +132,4 @@ class BatchWatch:
     def _warn(self, text: str, *names: str) -> None:
         if text not in self._logged:
             self._logged.add(text)
-            log.warning(text, self._get_group(), *names)
+            log.warning(text, self._group, *names)

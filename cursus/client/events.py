@@ -39,7 +39,6 @@ from cursus.client.network.requests import Attempts, encode_command, to_bytes
 from cursus.client.record_fields import check_event_lengths
 from cursus.client.refusal_text import describe_refusal
 from cursus.formats.arguments import read_flag, to_flag, to_number
-from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
 from cursus.wire.errors import WireError
@@ -134,7 +133,7 @@ class EventStore:
         metadata = b"" if metadata is None else to_bytes(metadata, "metadata")
         fields = {
             "topic": self.topic,
-            "key": _encode_key(key),
+            "key": to_bytes(key, "key"),
             "version": to_number(version),
             "event_type": event_type or None,
             "schema_version": schema_version,
@@ -177,7 +176,7 @@ class EventStore:
                 Command.APPEND_STREAM, payload, attempts.deadline
             )
         except VersionConflict as conflict:
-            fields = {**conflict.fields, "key": enum_text(payload.fields["key"])}
+            fields = {**conflict.fields, "key": payload.fields["key"]}
             conflict.message = describe_refusal(conflict.code, fields, "")
             conflict.args = (conflict.message,)
             if attempts.unknown_outcome is None:
@@ -262,7 +261,7 @@ class EventStore:
         """
         fields = {
             "topic": self.topic,
-            "key": _encode_key(key),
+            "key": to_bytes(key, "key"),
             "from_version": from_version,
             "snapshot": with_snapshot,
             "max_events": max_events,
@@ -291,7 +290,7 @@ class EventStore:
 
     async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
-        fields = {"topic": self.topic, "key": _encode_key(key)}
+        fields = {"topic": self.topic, "key": to_bytes(key, "key")}
         response = await self.client.ask(Command.STREAM_VERSION, fields, timeout=timeout)
         return responses.convert_fields(responses.parse_fields(response), _Version).version
 
@@ -310,7 +309,7 @@ class EventStore:
             raise InvalidRequest(text, code="invalid_field_value") from error
         fields = {
             "topic": self.topic,
-            "key": _encode_key(key),
+            "key": to_bytes(key, "key"),
             "version": to_number(version),
             "message": to_bytes(value),
         }
@@ -320,7 +319,7 @@ class EventStore:
         self, key: bytes | str, *, timeout: float | None = None
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
-        fields = {"topic": self.topic, "key": _encode_key(key)}
+        fields = {"topic": self.topic, "key": to_bytes(key, "key")}
         return parse_snapshot(await self.client.ask(Command.READ_SNAPSHOT, fields, timeout=timeout))
 
 
@@ -340,15 +339,6 @@ def parse_snapshot(response: bytes) -> AggregateSnapshot | None:
 
 class _Version(msgspec.Struct, frozen=True):
     version: int
-
-
-def _encode_key(key: bytes | str) -> bytes | str:
-    """Convert a key to bytes, but keep an enum member whose ``str()`` is not its value.
-
-    Older clients may have stored its events under ``str(member)``, so the connection first asks the
-    broker which of the two keys is in use (:mod:`cursus.client.network.enum_names`).
-    """
-    return key if old_name(key) else to_bytes(key, "key")
 
 
 def _may_be_written(fields: Mapping[str, str]) -> bool:

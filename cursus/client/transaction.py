@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
+from itertools import batched
 from types import TracebackType
 from typing import Final, Literal, NamedTuple, Protocol, Self
 
@@ -52,6 +53,7 @@ from cursus.client.network.requests import (
     ClientProtocol,
     LazyConnection,
     encode_command,
+    format_field,
     to_bytes,
 )
 from cursus.formats.arguments import argument_error, to_number
@@ -196,8 +198,8 @@ class Transaction:
 
     @property
     def _id_name(self) -> str:
-        """The ID for messages. If it was given as an enum member, the name sent for it."""
-        return self._client.shared.get_sent_name("transactional_id", self.transactional_id)
+        """The ID as the broker knows it."""
+        return format_field(self.transactional_id)
 
     async def __aenter__(self) -> Self:
         await self.begin()
@@ -354,9 +356,8 @@ class Transaction:
             await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
     def _add_offsets(self, progress: Progress) -> None:
-        pairs = sorted(progress.offsets.items())
-        for start in range(0, len(pairs), MAX_OFFSET_PAIRS):
-            chunk = format_offsets(dict(pairs[start : start + MAX_OFFSET_PAIRS]))
+        for pairs in batched(sorted(progress.offsets.items()), MAX_OFFSET_PAIRS, strict=False):
+            chunk = format_offsets(dict(pairs))
             self._add_step(Command.SEND_OFFSETS_TO_TXN, {**progress._asdict(), "offsets": chunk})
 
     def _add_step(self, command: Command, fields: Mapping[str, object]) -> None:
@@ -400,9 +401,7 @@ class Transaction:
                 self._client.backoff.record_success()
             elif unsent:
                 command, fields = self._steps[self._sent_step_count]
-                payload = await self._client.shared.resolve_names(
-                    self._make_payload(fields), deadline
-                )
+                payload = self._make_payload(fields)
                 connection = await self._get_dedicated_connection().get_connection(deadline)
                 pending.append(_PendingStep(connection, connection.send(command, payload)))
                 self._sent_step_count += 1
@@ -593,7 +592,7 @@ class Transaction:
 
     def _make_payload(self, fields: Mapping[str, str]) -> CommandPayload:
         identity = {"producerId": self.producer_id, "epoch": str(self.epoch)}
-        return CommandPayload({"transactional_id": self.transactional_id, **identity, **fields})
+        return CommandPayload({"transactional_id": self._id_name, **identity, **fields})
 
     async def _send_abort(self, attempts: Attempts) -> None:
         payload = self._make_payload({"result": "abort"})

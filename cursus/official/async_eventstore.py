@@ -20,6 +20,7 @@ from cursus.official.types import (
     Snapshot,
     StreamData,
     StreamEvent,
+    aggregate_key_of,
     text_of,
 )
 
@@ -118,7 +119,7 @@ class AsyncEventStore:
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
             appended = await store.append(
-                text_of(key),
+                aggregate_key_of(key),
                 text_of(event.payload),
                 version=expected_version,
                 event_type=event.type,
@@ -131,25 +132,25 @@ class AsyncEventStore:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
-            return stream_data(await store.read(text_of(key), max(from_version or 1, 1)))
+            return stream_data(await store.read(aggregate_key_of(key), max(from_version or 1, 1)))
 
     async def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
-            await store.save_snapshot(text_of(key), text_of(payload), version=version)
+            await store.save_snapshot(aggregate_key_of(key), text_of(payload), version=version)
 
     async def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
-            return snapshot_of(await store.snapshot(text_of(key)))
+            return snapshot_of(await store.snapshot(aggregate_key_of(key)))
 
     async def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
-            return await store.version(text_of(key))
+            return await store.version(aggregate_key_of(key))
 
     async def close(self) -> None:
         """Close the event store."""

@@ -16,6 +16,7 @@ from cursus.official.types import (
     Snapshot,
     StreamData,
     StreamEvent,
+    aggregate_key_of,
     text_of,
 )
 
@@ -64,7 +65,7 @@ class EventStore:
         """
         with official_errors(refusal_is_connection_error=True):
             appended = self._connect_store().append(
-                text_of(key),
+                aggregate_key_of(key),
                 text_of(event.payload),
                 version=expected_version,
                 event_type=event.type,
@@ -76,22 +77,26 @@ class EventStore:
     def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusal_is_connection_error=True):
-            return stream_data(self._connect_store().read(text_of(key), max(from_version or 1, 1)))
+            return stream_data(
+                self._connect_store().read(aggregate_key_of(key), max(from_version or 1, 1))
+            )
 
     def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
-            self._connect_store().save_snapshot(text_of(key), text_of(payload), version=version)
+            self._connect_store().save_snapshot(
+                aggregate_key_of(key), text_of(payload), version=version
+            )
 
     def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
-            return snapshot_of(self._connect_store().snapshot(text_of(key)))
+            return snapshot_of(self._connect_store().snapshot(aggregate_key_of(key)))
 
     def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
         with official_errors(refusal_is_connection_error=True):
-            return self._connect_store().version(text_of(key))
+            return self._connect_store().version(aggregate_key_of(key))
 
     def close(self) -> None:
         """Close the event store."""

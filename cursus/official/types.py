@@ -1,7 +1,7 @@
 """The data types of the official client (``cursus-client``), with the same names and fields."""
 
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Enum, StrEnum
 from typing import NamedTuple
 from uuid import UUID
 
@@ -14,14 +14,21 @@ type Key = str | int | float | UUID
 def text_of(value: object) -> str:
     """Return the text for a key or field, as the official client does. ``None`` means absent.
 
-    Bytes are stored as they are, and enum members are left to
-    :mod:`cursus.client.network.enum_names`.
+    Bytes are stored as they are, and a member of a string enum as its value.
     """
     if isinstance(value, str):
         return value
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).decode("utf-8", "surrogateescape")
     return "" if value is None else str(value)
+
+
+def aggregate_key_of(key: Key) -> str:
+    """Return the key of an aggregate.
+
+    The official client formats it into its request, so an enum member becomes ``Kind.OPENED``.
+    """
+    return str(key) if isinstance(key, Enum) else text_of(key)
 
 
 class Acks(StrEnum):

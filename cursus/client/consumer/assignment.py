@@ -75,7 +75,7 @@ class OwnAssignment:
         offsets = {item.partition: item for item in await client.offsets(topic)}
         for partition in offsets if chosen is None else chosen:
             if partition not in offsets:
-                text = f"{self._subscription.topic_name} has no partition {partition!r}"
+                text = f"{self._subscription.topic} has no partition {partition!r}"
                 raise NotFound(text, code="partition_not_found", host=str(client.address))
             if partition not in self._partitions.states:
                 self._partitions.begin(offsets[partition], _start_offset(offsets[partition], start))
@@ -158,7 +158,7 @@ class GroupAssignment:
             group = await subscription.client.group(subscription.group)
             group_count = min(count, group.partition_count)
             if group_count < count:
-                log.warning("%s", unread_partitions_warning(group, subscription.topic_name, count))
+                log.warning("%s", unread_partitions_warning(group, subscription.topic, count))
         self._partition_count = group_count
 
     async def warn_of_pattern(self) -> None:
@@ -166,7 +166,7 @@ class GroupAssignment:
         with suppress(CursusError):  # the membership reports a lost broker or a deleted group
             group = await self.membership.fetch_status()
             if is_pattern(group.topic_name):
-                log.warning("%s", pattern_warning(group, self._subscription.topic_name))
+                log.warning("%s", pattern_warning(group, self._subscription.topic))
 
     async def commit_received(self, commit: Callable[[dict[int, int]], Awaitable[None]]) -> None:
         """Serve a ``commit()`` without arguments, by passing its offsets to ``commit``."""
@@ -206,7 +206,7 @@ class GroupAssignment:
             return
         if (held := self.list_held_by_others()) and not self.membership.assignment.partitions:
             self._has_warned_of_waiting = True
-            others = describe_other_members(subscription.group_name, subscription.topic_name, held)
+            others = describe_other_members(subscription.group, subscription.topic, held)
             log.warning("%s; waiting until one becomes free", others)
 
     def _warn_of_slow_handover(self) -> None:
@@ -217,9 +217,7 @@ class GroupAssignment:
             and self.membership.is_active
             and (awaited := self.handover.list_awaited())
         ):
-            others = describe_other_members(
-                subscription.group_name, subscription.topic_name, awaited
-            )
+            others = describe_other_members(subscription.group, subscription.topic, awaited)
             log.warning("%s; waiting until they hand over, or their session times out", others)
 
     async def _check_before_join(self) -> None:

@@ -54,9 +54,8 @@ class Committer:
 
     async def send(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Send the offsets in chunks. If the member is fenced, request a rejoin and raise."""
-        pairs = sorted(offsets.items())
-        for start in range(0, len(pairs), _MAX_COMMIT_OFFSETS):
-            chunk = dict(pairs[start : start + _MAX_COMMIT_OFFSETS])
+        for pairs in itertools.batched(sorted(offsets.items()), _MAX_COMMIT_OFFSETS, strict=False):
+            chunk = dict(pairs)
             counters = self._subscription.client.counters
             counters["cursus.consumer.commit.count"] += 1
             # Count this commit as failed until it succeeds.
@@ -73,7 +72,7 @@ class Committer:
                     self._states[partition].settle(offset)
 
     def _commit_fenced_error(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
-        topic = self._subscription.topic_name
+        topic = self._subscription.topic
         text = f"offsets {offsets} of {topic} were not committed: {error.message}"
         fenced = CommitFenced(text, code=error.code, fields=error.fields, host=error.host)
         fenced.offsets = offsets
@@ -176,7 +175,7 @@ class Committer:
                     async with asyncio.timeout_at(deadline):
                         await self._commit_last(pending, timeout)
             except (CursusError, TimeoutError) as error:
-                address, group = self._subscription.client.address, self._subscription.group_name
+                address, group = self._subscription.client.address, self._subscription.group
                 why = str(error) or f"{address} did not respond within {timeout:g} s"
                 log.warning("%s: offsets %s were not committed: %s", group, pending, why)
             self._failed_commits = {

@@ -106,10 +106,7 @@ class PollSource:
         position_fields = self._continuation_fields if continues else {"offset": offset}
         fields = {**self._fields, **position_fields}
         try:
-            # The topic may be an enum member, which must be replaced by its name at the broker.
-            payload = await self._client.shared.resolve_names(
-                encode_command(Command.CONSUME, fields), deadline
-            )
+            payload = encode_command(Command.CONSUME, fields)
             response = await connection.ask(Command.CONSUME, payload, deadline)
         except Unavailable as error:
             if error.code != "request_timeout":
@@ -119,7 +116,7 @@ class PollSource:
             if int(error.fields.get("requested", offset)) < offset:
                 raise self._check.make_error() from error
             raise
-        page = FetchedPage(response, self._lazy_connection.get_sent_name("topic", self._topic))
+        page = FetchedPage(response, self._topic)
         if page.first_offset is not None and page.first_offset < offset:
             raise self._check.make_error()
         self._cursor = _BrokerCursor(connection, page.next_offset or offset)
@@ -229,7 +226,6 @@ class StreamSource:
                     raise
         await self.close()
         payload = encode_command(Command.STREAM, {**self._fields, "offset": offset})
-        payload = await self._client.shared.resolve_names(payload, deadline)
         self._connection = await self._client.connect(deadline)
         self.reconnected = True
         frame = await self._connection.ask(Command.STREAM, payload, deadline)
@@ -246,7 +242,7 @@ class StreamSource:
         self._next_offset = None
         if frame.startswith(STREAM_CONTROL):
             raise responses.stream_end_error(frame, str(self._client.address))
-        topic = self._client.shared.get_sent_name("topic", cast(str, self._fields["topic"]))
+        topic = cast(str, self._fields["topic"])
         page = FetchedPage(frame, topic) if frame else None
         self._next_offset = offset if page is None else page.next_offset
         return page
@@ -487,7 +483,7 @@ class Fetcher:
         offset = int(error.fields.get(self._reset, "0"))
         log.warning(
             "%s partition %d: offset %d does not exist any more; continuing at %d",
-            self._client.shared.get_sent_name("topic", self._topic),
+            self._topic,
             state.partition,
             state.fetch_offset,
             offset,

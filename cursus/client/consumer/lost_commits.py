@@ -113,7 +113,7 @@ class LostCommits:
         behind = [state for state in states if commits[state.partition] < known[state]]
         doubtful = [it for it in states if not commits[it.partition] and self._is_in_doubt(it)]
         await run_pipelined(self._check.check, list(dict.fromkeys(behind + doubtful)))
-        group = self._subscription.group_name
+        group = self._subscription.group
         if any(state.identity.commit_at_recovery == state.committed for state in doubtful):
             raise self._check.make_error(
                 f"a recovery has removed the offsets of group {group}, and this consumer does not "

@@ -34,7 +34,7 @@ from cursus.client.errors import (
     OutcomeUnknown,
 )
 from cursus.client.network import responses
-from cursus.client.network.requests import LazyConnection, resolve_name, run_pipelined
+from cursus.client.network.requests import LazyConnection, run_pipelined
 from cursus.client.network.responses import Assignment, GroupStatus
 from cursus.host.tasks import start_task
 from cursus.wire.arguments import (
@@ -150,7 +150,7 @@ class Membership:
 
     async def start(self, *, wait_for_creator: bool = False) -> None:
         """Join the group and start to send heartbeats."""
-        group = await resolve_name(self._client, "group", self._group_fields["group"], None)
+        group = self._group_fields["group"]
         is_new_group = group not in await self._client.groups()
         if wait_for_creator and not is_new_group:
             with suppress(NotFound, Conflict, BrokerFailed):  # the join reports what matters

@@ -61,7 +61,7 @@ class Partitions:
         """Start fetching at ``position``, with a warning if that is beyond the log end."""
         subscription, partition = self._subscription, log_offsets.partition
         if position > log_offsets.leo:
-            topic, group = subscription.topic_name, subscription.group_name
+            topic, group = subscription.topic, subscription.group
             text = offset_beyond_end_warning(topic, partition, position, log_offsets.latest, group)
             log.warning("%s", text)
         self.removed.pop(partition, None)
@@ -98,7 +98,7 @@ class Partitions:
         if uncommitted := {it.partition: it for it in states if it.position > it.committed}:
             self.removed |= uncommitted
             self.has_revoked_records, redelivered = True, list(uncommitted)
-            group, topic = self._subscription.group_name, self._subscription.topic_name
+            group, topic = self._subscription.group, self._subscription.topic
             log.warning("%s", moved_partitions_warning(group, topic, redelivered, has_timed_out))
         self.on_change()
 

@@ -10,23 +10,16 @@ from cursus.client.network.requests import run_pipelined
 
 @dataclass(slots=True)
 class Subscription:
-    """The client, topic and group of a consumer. ``is_closed`` is set when its close begins."""
+    """The client, topic and group of a consumer. ``is_closed`` is set when its close begins.
+
+    The names are the texts that the broker knows, even if the program has given bytes or a number.
+    """
 
     client: Client
     topic: str
     group: str | None
     until_end: bool
     is_closed: bool = False
-
-    @property
-    def topic_name(self) -> str:
-        """The topic's name for messages. If ``topic`` is an enum member, the name sent for it."""
-        return self.client.shared.get_sent_name("topic", self.topic)
-
-    @property
-    def group_name(self) -> str | None:
-        """The group's name for messages."""
-        return self.group and self.client.shared.get_sent_name("group", self.group)
 
     async def fetch_committed(self, partitions: Sequence[int]) -> dict[int, int]:
         """Return the group's committed offset of each partition, or 0 if it has none."""

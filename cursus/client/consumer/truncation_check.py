@@ -63,15 +63,14 @@ class TruncationCheck:
 
     def make_error(self, cause: str | None = None) -> NotFound:
         """Return the error for a log that is not the one that the consumer was reading."""
-        get_name = self._client.shared.get_sent_name
         advice = "start a new consumer"
         if self._group is not None:
             advice += (
                 ", but after a recovery, first wait until the operator has restored the offsets of "
-                f"group {get_name('group', self._group)}"
+                f"group {self._group}"
             )
         cause = cause or (
-            f"topic {get_name('topic', self._topic)} was deleted or truncated while it was read, "
+            f"topic {self._topic} was deleted or truncated while it was read, "
             "or a restore or a recovery may have changed its offsets"
         )
         return NotFound(f"{cause}; {advice}", code="removed", host=str(self._client.address))

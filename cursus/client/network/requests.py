@@ -3,15 +3,11 @@
 The client, producer, consumer and transaction all use them. :class:`LazyConnection` opens and
 reopens a connection, :class:`Attempts` retries one call until its deadline, and
 :func:`encode_command` turns Python values into the payload of a command.
-
-An application may name a topic or group with an enum member. Earlier releases sent such a member as
-``Kind.OPENED`` (its *old name*) instead of its value, so the client asks the broker which name is
-in use (:mod:`cursus.client.network.enum_names`). For a plain string, ``old_name()`` is ``None``.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from enum import Enum
+from itertools import batched
 from typing import Any, Final, Protocol
 
 from cursus.client.errors import (
@@ -19,7 +15,6 @@ from cursus.client.errors import (
     ConnectionFailed,
     CursusError,
     InvalidRequest,
-    NotFound,
     OutcomeUnknown,
     encoding_error,
 )
@@ -27,16 +22,10 @@ from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network.address import Address
 from cursus.client.network.backoff import Backoff
 from cursus.client.network.connection import BrokerConnection
-from cursus.client.network.enum_names import (
-    EnumNameResolver,
-    choose_encodable_text,
-    has_enum_members,
-    is_name_field,
-)
 from cursus.formats.arguments import read_seconds, warn_of_addresses, warn_of_raw_bytes
-from cursus.formats.enum_names import enum_text, old_name
+from cursus.formats.enum_names import enum_text
 from cursus.host.tasks import start_task
-from cursus.wire.arguments import PROBE_FIELD, command_payload
+from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -96,8 +85,6 @@ class LazyConnection:
         self._connecting: asyncio.Task[BrokerConnection] | None = None
         #: Replaced connections on which calls still wait.
         self._retired: set[BrokerConnection] = set()
-        #: The names chosen for enum members. Only those of ``client.shared`` are used.
-        self._names = EnumNameResolver()
 
     async def get_connection(self, deadline: float) -> BrokerConnection:
         """Return the open connection.
@@ -136,28 +123,10 @@ class LazyConnection:
 
     async def ask(self, command: Command, payload: CommandPayload, deadline: float) -> bytes:
         """Send a request once, and return its response. Raises a :class:`CursusError`."""
-        if has_enum_members(payload.fields):
-            payload = await self.resolve_names(payload, deadline)
         connection = await self.get_connection(deadline)
         response = await connection.ask(command, payload, deadline)
         self._client.backoff.record_success()
         return response
-
-    async def resolve_names(self, payload: CommandPayload, deadline: float) -> CommandPayload:
-        """Return the payload with each enum member replaced by its name at the broker."""
-        if not has_enum_members(payload.fields):
-            return payload
-
-        async def ask(command: Command, fields: Mapping[str, object]) -> bytes:
-            return await self.ask(command, encode_command(command, fields), deadline)
-
-        return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
-
-    def get_sent_name(self, field: str, name: str) -> str:
-        """Return what :meth:`resolve_names` has chosen for a ``field`` such as ``"topic"``."""
-        if type(name) is str:
-            return name
-        return self._client.shared._names.get_chosen_name(field, name)
 
     def is_using(self, connection: BrokerConnection) -> bool:
         """Is this the connection for new requests?"""
@@ -239,40 +208,6 @@ async def pause_before_retry(pause: float, deadline: float) -> bool:
     return pause < remaining
 
 
-async def resolve_name(client: ClientProtocol, field: str, name: str, timeout: float | None) -> str:
-    """Return what the client sends for the name of a ``topic`` or ``group``."""
-    if not isinstance(name, str | Enum):  # such as a number from JSON
-        return _format_field(Command.HELP, field, name)
-    attempts = Attempts(client, timeout)
-    while True:
-        try:
-            payload = await client.shared.resolve_names(
-                CommandPayload({field: name}), attempts.deadline
-            )
-        except CursusError as error:
-            if not await attempts.wait_to_retry(error):
-                raise
-        else:
-            return payload.fields[field]
-
-
-async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: float | None) -> str:
-    """Return the name under which a producer sends to a topic.
-
-    Producers have always sent the value of an enum member. So the value is used if that topic
-    exists, and the old name is considered only otherwise.
-    """
-    if old_name(topic) is None:
-        return topic
-    value = enum_text(topic)
-    try:
-        payload = encode_command(Command.DESCRIBE, {"topic": value, PROBE_FIELD: True})
-        await Attempts(client, timeout).send_with_retries(client.shared, Command.DESCRIBE, payload)
-    except NotFound, InvalidRequest:
-        return await resolve_name(client, "topic", topic, timeout)
-    return value
-
-
 async def run_pipelined[Item, Result](
     call: Callable[[Item], Coroutine[Any, Any, Result]], items: Sequence[Item]
 ) -> list[Result]:
@@ -284,8 +219,8 @@ async def run_pipelined[Item, Result](
     if len(items) == 1:
         return [await call(items[0])]
     results: list[Result] = []
-    for start in range(0, len(items), _MAX_PIPELINED):
-        tasks = [start_task(call(item)) for item in items[start : start + _MAX_PIPELINED]]
+    for chunk in batched(items, _MAX_PIPELINED, strict=False):
+        tasks = [start_task(call(item)) for item in chunk]
         try:
             results += await asyncio.gather(*tasks)
         except BaseException:
@@ -304,14 +239,9 @@ def client_closed_error() -> ClientClosed:
 def encode_command(command: Command, fields: Mapping[str, object]) -> CommandPayload:
     """Encode the fields of a command. Fields that are ``None`` are left out.
 
-    A name that is an enum member stays one, for :meth:`LazyConnection.resolve_names`. Raises
-    :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
+    Raises :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
     """
-    texts = {
-        name: _format_field(command, name, value)
-        for name, value in fields.items()
-        if value is not None
-    }
+    texts = {name: format_field(value) for name, value in fields.items() if value is not None}
     try:
         return command_payload(command, texts)
     except WireError as error:
@@ -351,18 +281,18 @@ def is_scalar(buffer: Any) -> bool:
     )
 
 
-def _format_field(command: Command, field: str, value: object) -> str:
-    """Convert a Python value to the text of a field."""
+def format_field(value: object) -> str:
+    """Return the text that the client sends for a Python value.
+
+    A program can give a name as bytes, a number or an enum member. Only this text equals the name
+    in a response of the broker.
+    """
     if type(value) is str:
         return value
-    if isinstance(value, str) and old_name(value):
-        text = choose_encodable_text(field, value)
-        # Keep the enum member itself if resolve_names() still has to choose its name.
-        return value if is_name_field(command, field) and text == value else text
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple | set | frozenset):
         return ",".join(str(enum_text(item)) for item in value)
-    return str(value)
+    return str(enum_text(value))

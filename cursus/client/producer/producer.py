@@ -59,7 +59,7 @@ from cursus.client.loop_affinity import (
 )
 from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import resolve_publish_topic, to_bytes
+from cursus.client.network.requests import format_field, to_bytes
 from cursus.client.producer.callers import CallerResolver
 from cursus.client.producer.delivery_failures import Flush, LossTracker
 from cursus.client.producer.failover import Failover
@@ -507,14 +507,12 @@ class Producer:
 
     async def _fetch_partition_count(self, topic: str) -> None:
         """Ask the broker for the partition count of a topic, and store it."""
-        names, timeout = self._sender_context.names, self._sender_context.timeout
-        name = names.get(topic) or await resolve_publish_topic(self.client, topic, timeout)
-        was_stale = topic in self._sender_context.stale_topics
+        context = self._sender_context
+        was_stale = topic in context.stale_topics
         if topic in self._partition_counts:
-            definition = await self.client.topic(name, timeout=timeout)
+            definition = await self.client.topic(topic, timeout=context.timeout)
         else:  # records are waiting for the result
-            definition = await self._sender_context.failover.look_up(name)
-        names[topic] = name if isinstance(name, str) else definition.topic  # such as bytes
+            definition = await context.failover.look_up(topic)
         self._partition_counts[topic] = definition.partitions
         keyless = self._keyless_batches.get(topic)
         if keyless is not None and keyless.sender.partition >= definition.partitions:
@@ -531,7 +529,7 @@ class Producer:
                 "%s has the partitioner round_robin, but a producer sends all records of a key to "
                 "one partition, to keep their order; to spread them, omit the key or choose the "
                 "partition",
-                self._sender_context.names[topic],
+                format_field(topic),
             )
 
     async def _refresh_partition_counts(self) -> None:

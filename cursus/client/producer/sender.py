@@ -38,7 +38,7 @@ from cursus.client.errors import CursusError, NotAccepted, NotFound, OutcomeUnkn
 from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import pause_before_retry
+from cursus.client.network.requests import format_field, pause_before_retry
 from cursus.client.producer.delivery_failures import (
     CallerCounters,
     Loss,
@@ -225,9 +225,6 @@ class SenderContext(msgspec.Struct):
     refresh_stale_count: Callable[[str], Awaitable[None]]
     #: The topics whose partition count is stale.
     stale_topics: set[str] = set()
-    #: The name to send for each topic. It can differ if the program names a topic by an enum
-    #: member.
-    names: dict[str, str] = {}
 
 
 class PartitionSender:
@@ -235,10 +232,8 @@ class PartitionSender:
 
     def __init__(self, context: SenderContext, topic: str, partition: int) -> None:
         self.topic = topic
-        name = context.names.get(topic, topic)
-        #: The name for requests and receipts. If it equals ``topic``, the program's own object is
-        #: kept, so that an enum member also appears in its receipts.
-        self._name = topic if name == topic else name
+        #: The name for requests and receipts. ``topic`` can be bytes or an enum member.
+        self._name = format_field(topic)
         self.partition = partition
         self.affinity = context.affinity
         #: The newest batch, which may still accept records.

@@ -1,11 +1,13 @@
-"""Members of ``class Kind(str, Enum)`` are their values, unless data has their old names."""
+"""Names that are not plain strings: members of enums, bytes and numbers."""
 
+import asyncio
 from enum import Enum
 
 import pytest
 from server.running import RunningBroker
 
-from cursus.client import NotFound
+import cursus
+from cursus.client import InvalidRequest, NotFound
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 
 
@@ -16,6 +18,9 @@ class Name(str, Enum):  # noqa: UP042
     KEY = "alice"
     TYPE = "Opened"
     SENTENCE = "Account closed"
+
+
+Plain = Enum("Plain", ["TOPIC", "GROUP", "ID"])
 
 
 @pytest.fixture
@@ -38,73 +43,58 @@ def test_events_are_stored_with_the_values(client, caplog):
     assert all("ignores its read_acl" in text for text in caplog.messages)
 
 
-def test_a_type_that_the_protocol_cannot_carry_keeps_its_old_name(client, caplog):
+def test_a_type_that_the_protocol_cannot_carry_is_refused(client):
     client.create_topic("orders", 1, event_sourcing=True)
-    store = EventStore(client, "orders")
-    store.append("alice", "1", version=1, event_type=Name.SENTENCE)
-    assert store.read("alice").events[0].event_type == "Name.SENTENCE"
-    assert "cannot carry 'Account closed'" in caplog.text
+    with pytest.raises(InvalidRequest, match="event_type cannot contain whitespace"):
+        EventStore(client, "orders").append("alice", "1", version=1, event_type=Name.SENTENCE)
 
 
-def test_an_aggregate_is_found_under_its_old_names(client, caplog):
-    client.create_topic("Name.TOPIC", 1, event_sourcing=True)
-    EventStore(client, "Name.TOPIC").append("Name.KEY", "1", version=1)
+def test_the_official_store_sends_a_key_as_the_official_client_does(client):
     client.create_topic("orders", 1, event_sourcing=True)
-    store = EventStore(client, Name.TOPIC)
-    store.append(Name.KEY, "2", version=2)
-    assert [event.value for event in store.read(Name.KEY).events] == [b"1", b"2"]
-    assert EventStore(client, store.read(Name.KEY).events[0].topic).version("Name.KEY") == 2
-    assert EventStore(client, "orders").version("alice") == 0
-    assert [record.getMessage().split(" is used")[0] for record in caplog.records] == [
-        "the topic 'Name.TOPIC'",
-        "the aggregate 'Name.KEY'",
-    ]
+    EventStore(client, "orders").append("Name.KEY", "1", version=1)
+    address = str(client.inner.address)
+
+    async def append_third():
+        async with cursus.AsyncEventStore(address, Name.TOPIC, "p") as store:
+            await store.append(Name.KEY, 3, cursus.Event(Name.TYPE, "3"))
+
+    with cursus.EventStore(address, Name.TOPIC, "p") as store:
+        store.append(Name.KEY, 2, cursus.Event(Name.TYPE, "2"))
+        asyncio.run(append_third())
+        assert [event.payload for event in store.read_stream(Name.KEY).events] == ["1", "2", "3"]
+        assert store.stream_version("alice") == 0
 
 
-def test_an_unused_old_topic_gives_way_to_the_value(client):
-    client.create_topic("Name.TOPIC", 1)
-    client.create_topic("orders", 1)
-    with Producer(client) as producer:
-        producer.send("orders", "one")
-    assert read_values(client, Name.TOPIC) == [b"one"]
-
-
-@pytest.mark.parametrize("old", [False, True])
-def test_a_program_continues_where_its_data_is(client, caplog, old):
-    names = Name.TOPIC, Name.GROUP, Name.ID
-    topic, group, name = (f"Name.{each.name}" if old else each.value for each in names)
+@pytest.mark.parametrize(
+    ("names", "texts"),
+    [
+        ((Name.TOPIC, Name.GROUP, Name.ID), ("orders", "mail", "billing")),
+        ((b"orders", b"mail", b"billing"), ("orders", "mail", "billing")),
+        ((5, 7, 9), ("5", "7", "9")),
+        (tuple(Plain), ("Plain.TOPIC", "Plain.GROUP", "Plain.ID")),
+    ],
+)
+def test_a_name_means_its_text_in_every_call(client, monkeypatch, names, texts):
+    monkeypatch.setattr("cursus.client.consumer.membership._CREATOR_SECONDS", 0.01)
+    (topic, group, name), (topic_text, group_text, name_text) = names, texts
     client.create_topic(topic, 1)
-    with client.transaction(name) as transaction:
-        transaction.put(topic, "read")
-    assert read_values(client, topic, group=group) == [b"read"]
-
-    client.create_topic(Name.TOPIC, 1)
+    client.register_group(group_text, topic_text)
     with Producer(client) as producer:
-        assert producer.send(Name.TOPIC, "sent").topic == topic
-        with pytest.raises(NotFound, match=f"{topic} has no partition 1"):
-            Consumer(client, Name.TOPIC, partitions=[1]).start()
-    with Consumer(client, Name.TOPIC, group=Name.GROUP, commit=None, start="latest") as records:
-        record = records.get(20)
-        assert (record.topic, record.value) == (topic, b"sent")
-        with client.transaction(Name.ID, consumer=records) as transaction:
-            transaction.put(Name.TOPIC, "committed")
-    with Consumer(client, Name.TOPIC, push=True) as records:
-        record = records.get(20)
-        assert (record.topic, record.value) == (topic, b"read")
+        assert producer.send(topic, "sent").topic == topic_text
+    with pytest.raises(NotFound, match=f"{topic_text} has no partition 1"):
+        Consumer(client, topic, partitions=[1]).start()
 
-    assert read_values(client, topic, group=group) == [b"committed"]
-    assert client.transaction_status(name).offsets == 1
-    assert client.group(Name.GROUP).partition_count == 1
-    assert set(client.groups()) == {group, "default-group"}
-    assert set(client.topics()) == {topic, "__consumer_offsets"}
-    assert caplog.text.count("an earlier release stored it") == (3 if old else 0)
+    # If the group were taken for new, it would skip the record.
+    with Consumer(client, topic, group=group, commit=None, start="latest", until="end") as records:
+        record = records.get()
+        assert (record.topic, record.value) == (topic_text, b"sent")
+        with client.transaction(name, consumer=records) as transaction:
+            transaction.put(topic, "committed")
+    with Consumer(client, topic, push=True) as records:
+        assert records.get(20).topic == topic_text
 
-
-def test_a_producer_keeps_sending_to_the_value(client):
-    for topic in ("Name.TOPIC", "orders"):
-        client.create_topic(topic, 1)
-    with client.transaction("id") as transaction:
-        transaction.put("Name.TOPIC", "old")
-    with Producer(client) as producer:
-        producer.send(Name.TOPIC, "new")
-    assert read_values(client, "orders") == [b"new"]
+    assert read_values(client, topic_text, group=group_text) == [b"committed"]
+    assert client.transaction_status(name_text).offsets == 1
+    assert client.group(group).group_name == group_text
+    assert set(client.groups()) == {group_text, "default-group"}
+    assert set(client.topics()) == {topic_text, "__consumer_offsets"}

@@ -320,8 +320,7 @@ class RecordSender:
 
     async def run(self, parse: InputParser) -> int:
         """Send everything and return the exit code."""
-        from cursus.client import CursusError, RecordsLost
-        from cursus.client.errors import is_outcome_unknown
+        from cursus.client import CursusError, OutcomeUnknown, RecordsLost
 
         problem: Exception | None = None
         with handle_signals(self._on_signal):
@@ -346,7 +345,7 @@ class RecordSender:
         if isinstance(problem, CursusError):
             await add_suggestion(self._client, problem)
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
-        if is_outcome_unknown(problem):
+        if isinstance(problem, OutcomeUnknown):
             unknown += 1
         self._report_early_end(f"error: {problem}", unknown)
         return EXIT_OUTCOME_UNKNOWN if unknown else EXIT_REFUSED

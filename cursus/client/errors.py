@@ -23,7 +23,7 @@ Source: docs/spec/wire-v2.md, section 10. :mod:`cursus.wire.error_codes` lists t
 
 import pickle
 from collections.abc import Mapping
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from cursus.client.refusal_text import describe_refusal
 from cursus.wire.error_codes import ErrorClass
@@ -58,22 +58,13 @@ class CursusError(Exception):
         return f"{self.host}: {self.message}" if self.host else self.message
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the cause too, because only it says why records were lost."""
         cause = self.__cause__
         try:
             pickle.dumps(cause)
         except Exception:
             cause = Exception(repr(cause))
-        return _rebuilt, (type(self), self.args, self.__dict__, cause)
-
-
-def _rebuilt(
-    kind: type[CursusError], args: tuple[Any, ...], state: Mapping[str, Any], cause: Any
-) -> CursusError:
-    """Recreate a pickled error with its cause, without calling its constructor."""
-    error = kind.__new__(kind, *args)
-    error.__dict__.update(state)
-    error.__cause__ = cause
-    return error
+        return type(self), self.args, vars(self) | {"__cause__": cause}
 
 
 class NotAccepted(CursusError):
@@ -181,55 +172,12 @@ class RecordsLost(CursusError):
     also reported. ``__cause__`` is the first error.
 
     The blocking producer's ``put()`` returns before its record is checked, so its flush also
-    reports errors that the asyncio ``put()`` raises directly. The exception then has the class of
-    that error too, so catch ``RecordsLost`` first. For unusable ``extras``, the asyncio
-    ``put()`` raises an exception with both classes.
+    reports errors that the asyncio ``put()`` raises directly.
     """
 
     refused: int = 0
     unknown: int = 0
     repeated: int = 0
-
-
-_COMBINED_CLASSES: Final[dict[tuple[type, type], type]] = {}
-
-
-def _combine_classes(first: type[CursusError], second: type[CursusError]) -> Any:
-    """Return a class with the name of ``first`` that handlers of either class catch."""
-
-    def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
-        _, (_combined_class, *parts) = CursusError.__reduce__(error)
-        if second in _COMBINED_CLASSES.values():  # pickle cannot find that class either
-            return _rebuilt_nested, (first, second.__bases__, *parts)
-        if first is RecordsLost:  # the form that earlier releases can load
-            return _rebuilt_lost, (second, *parts)
-        return _rebuilt_combined, (first, second, *parts)
-
-    if issubclass(first, second) or issubclass(second, first):
-        return first
-    if (first, second) not in _COMBINED_CLASSES:
-        members = {"__reduce__": reduce, "__module__": __name__}
-        _COMBINED_CLASSES[first, second] = type(first.__name__, (first, second), members)
-    return _COMBINED_CLASSES[first, second]
-
-
-def records_lost_class(kind: type[CursusError]) -> type[RecordsLost]:
-    """Return the class that is both :class:`RecordsLost` and ``kind``."""
-    return cast("type[RecordsLost]", _combine_classes(RecordsLost, kind))
-
-
-def _rebuilt_combined(
-    first: type[CursusError], second: type[CursusError], *parts: Any
-) -> CursusError:
-    return _rebuilt(_combine_classes(first, second), *parts)
-
-
-def _rebuilt_nested(first: type[CursusError], bases: tuple[Any, Any], *parts: Any) -> CursusError:
-    return _rebuilt_combined(first, _combine_classes(*bases), *parts)
-
-
-def _rebuilt_lost(kind: type[CursusError], *parts: Any) -> CursusError:
-    return _rebuilt_combined(RecordsLost, kind, *parts)
 
 
 class ClientClosed(CursusError):
@@ -262,8 +210,8 @@ def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
         kind = VersionConflict
     elif reply.fields.get("outcome") == "unknown":
         kind = OutcomeUnknown
-    elif INVALID_FIELD in reply.fields:  # handlers for earlier releases expect the code's class
-        kind = _combine_classes(InvalidRequest, kind)
+    elif INVALID_FIELD in reply.fields:  # the protocol has only the code of a failure for this
+        kind = InvalidRequest
     fields = {name: value for name, value in reply.fields.items() if name not in _SECRET_FIELDS}
     text = describe_refusal(reply.code, fields, reply.message)
     return kind(text, code=reply.code, fields=fields, host=host)
@@ -285,21 +233,9 @@ def is_low_disk_refusal(error: CursusError) -> bool:
     return is_undecided and LOW_DISK_SPACE.fullmatch(error.fields.get("reason", "")) is not None
 
 
-def low_disk_error(error: CursusError, old_class: type[CursusError], result: str) -> CursusError:
-    """Return :class:`Unavailable`, which also has the class that earlier releases raised."""
-    kind: type[CursusError] = _combine_classes(Unavailable, old_class)
-    return convert_error(error, kind, result)
-
-
-def invalid_request_error(message: str, code: str, old_class: type[CursusError]) -> CursusError:
-    """Return :class:`InvalidRequest`, which also has the class that earlier releases raised."""
-    kind: type[CursusError] = _combine_classes(InvalidRequest, old_class)
-    return kind(message, code=code)
-
-
 def is_outcome_unknown(error: BaseException) -> bool:
-    """May the request have been executed? Some refusals have the class only for old handlers."""
-    return isinstance(error, OutcomeUnknown) and not isinstance(error, NotAccepted)
+    """May the request have been executed?"""
+    return isinstance(error, OutcomeUnknown)
 
 
 def encoding_error(error: WireError) -> InvalidRequest:

@@ -31,7 +31,6 @@ from cursus.client.errors import (
     convert_error,
     error_from_reply,
     is_low_disk_refusal,
-    low_disk_error,
 )
 from cursus.client.network import responses
 from cursus.client.network.connection import FRAME_SEPARATOR
@@ -150,9 +149,7 @@ class EventStore:
                 return await self._append_once(payload, content, unique, attempts)
             except CursusError as error:
                 if is_low_disk_refusal(error) and attempts.unknown_outcome is None:
-                    raise low_disk_error(
-                        error, OutcomeUnknown, "the event was not stored"
-                    ) from error
+                    raise convert_error(error, Unavailable, "the event was not stored") from error
                 if error.code == "append_stream_failed" and _may_be_written(error.fields):
                     raise convert_error(error, OutcomeUnknown) from error
                 if await attempts.wait_to_retry(error):

@@ -1,8 +1,7 @@
 """Check and convert the optional fields of a record, before it is sent or joins a batch.
 
 A batch is encoded and stored as a whole, so one unusable field would fail the records of other
-callers too. Each error is an :class:`InvalidRequest`. It also has the class that earlier releases
-raised for that field, so that their handlers still catch it.
+callers too. Each error is an :class:`InvalidRequest`.
 """
 
 from contextlib import suppress
@@ -10,7 +9,7 @@ from operator import index
 from typing import Any, Final
 
 from cursus.client.batches import Extras
-from cursus.client.errors import BrokerFailed, CursusError, OutcomeUnknown, invalid_request_error
+from cursus.client.errors import InvalidRequest
 from cursus.client.network.requests import is_scalar, to_bytes
 from cursus.formats.arguments import argument_error, to_number
 from cursus.formats.record import MAX_TEXT
@@ -70,7 +69,7 @@ def _read_text(name: str, value: Any) -> bytes:
         raise _unusable_error(argument_error(name, value, "bytes or valid text")) from error
     if len(data) > MAX_TEXT:
         text = f"{_NOT_STORED}: {_describe_length(name, len(data))}"
-        raise invalid_request_error(text, "broker_error", BrokerFailed)
+        raise InvalidRequest(text, code="broker_error")
     return data
 
 
@@ -79,11 +78,11 @@ def _read_version(name: str, value: Any, bits: int) -> int:
         if not (number := index(to_number(value or 0))) >> bits:
             return number
     error = argument_error(name, value, f"a whole number from 0 to {(1 << bits) - 1}")
-    raise invalid_request_error(f"{_NOT_STORED}: {error}", "value_out_of_range", CursusError)
+    raise InvalidRequest(f"{_NOT_STORED}: {error}", code="value_out_of_range")
 
 
-def _unusable_error(cause: Exception) -> CursusError:
-    return invalid_request_error(f"{_NOT_STORED}: {cause}", "invalid_field_value", OutcomeUnknown)
+def _unusable_error(cause: Exception) -> InvalidRequest:
+    return InvalidRequest(f"{_NOT_STORED}: {cause}", code="invalid_field_value")
 
 
 def check_event_lengths(payload: CommandPayload) -> None:
@@ -92,7 +91,7 @@ def check_event_lengths(payload: CommandPayload) -> None:
         text = payload.fields.get(name, "")
         if len(text) > _SHORT_TEXT and (size := len(to_bytes(text))) > MAX_TEXT:
             message = f"the event was not stored: {_describe_length(name, size)}"
-            raise invalid_request_error(message, "append_stream_failed", OutcomeUnknown)
+            raise InvalidRequest(message, code="append_stream_failed")
 
 
 def _describe_length(name: str, size: int) -> str:

@@ -42,7 +42,6 @@ from cursus.client.errors import (
     Unavailable,
     convert_error,
     is_low_disk_refusal,
-    low_disk_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration
 from cursus.client.loop_pauses import LoopPauses
@@ -630,8 +629,7 @@ class Transaction:
         if reasons.is_invalid(reason):
             return convert_error(error, InvalidRequest)
         if is_low_disk_refusal(error):
-            old_class = TransactionAborted if isinstance(error, Unavailable) else type(error)
-            return low_disk_error(error, old_class, f"transaction {self._id_name} has no effect")
+            return convert_error(error, Unavailable, f"transaction {self._id_name} has no effect")
         if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
             why = reasons.timeout_reason(timeout_ms)
             text = f"transaction {self._id_name} was aborted, because {why}"

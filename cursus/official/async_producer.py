@@ -28,7 +28,7 @@ from cursus.official.connecting import (
     require_config,
     require_same_loop,
 )
-from cursus.official.errors import ProducerClosedError, add_official_class, to_official_error
+from cursus.official.errors import ProducerClosedError, to_official_error, to_send_error
 from cursus.official.producer import Bookkeeping, producer_options, start_error
 from cursus.official.types import Key, text_of
 
@@ -105,7 +105,7 @@ class AsyncProducer:
                 bookkeeping.withdraw(partition)
                 raise
         except CursusError as error:
-            raise add_official_class(error) from error
+            raise to_send_error(error) from error
         finally:
             if waiters:
                 self._wake_next_waiter(partition)

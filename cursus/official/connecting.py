@@ -22,7 +22,7 @@ from cursus.client import (
 from cursus.client.sync import ClientOptions
 from cursus.formats.arguments import argument_error, read_number, to_number
 from cursus.official.config import LOCAL, ConsumerConfig, ProducerConfig, connection_options
-from cursus.official.errors import add_official_class, to_official_error
+from cursus.official.errors import to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
@@ -44,7 +44,7 @@ def total_backoff_seconds(max_retries: int, max_backoff_ms: int) -> float:
 def call_seconds(timeout_ms: int, max_retries: int, backoff_ms: int) -> float:
     """Return the time limit of a call: its timeout, or its retry delays if they take longer."""
     limit_ms: float = read_number("timeout_ms", timeout_ms, 5000)
-    with suppress(TypeError):  # earlier releases accepted anything for these two
+    with suppress(TypeError):  # the retries and their delay may be unset
         limit_ms = max(limit_ms, to_number(max_retries) * to_number(backoff_ms))
     return limit_ms / 1000
 
@@ -88,7 +88,7 @@ class _Candidates:
     def record_failure(self, error: AuthenticationFailed | ConnectionFailed) -> None:
         """Move on to the next broker, or raise the official form of the error."""
         if isinstance(error, AuthenticationFailed):
-            raise add_official_class(error) from error
+            raise to_official_error(error) from error
         address, seconds = self._left.pop(0)
         if error.code == "no_answer" and seconds < self.timeout:
             self._left.append((address, self.timeout))
@@ -135,7 +135,7 @@ def require_same_loop(component: Client | Producer) -> None:
     try:
         component._affinity.check_call()
     except CursusError as error:
-        raise add_official_class(error) from error
+        raise to_official_error(error) from error
 
 
 def may_close(component: Client | Producer) -> bool:
@@ -147,7 +147,7 @@ def may_close(component: Client | Producer) -> bool:
     try:
         return component._affinity.check_close()
     except CursusError as error:
-        raise add_official_class(error) from error
+        raise to_official_error(error) from error
 
 
 @contextmanager

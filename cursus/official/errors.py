@@ -5,15 +5,13 @@ more detailed exceptions. They convert each of those, and keep the original as `
 
 * :func:`to_official_error` is the usual conversion. It chooses the official class.
 * :func:`to_broker_error` always gives a :class:`BrokerError`, even after a network failure.
-* :func:`add_official_class` keeps the original class too, so that a program can catch either.
+* :func:`to_send_error` converts the error of a producer's ``send()``.
 
-One failure can also need two official classes. If the broker refuses a consumer, one program
-expects ``ConnectionError`` and another ``BrokerError``. :func:`merge_errors` then creates a class
-that inherits from both, so that both ``except`` clauses match.
+If the broker refuses a consumer or an event store, one program expects ``ConnectionError`` and
+another ``BrokerError``. So :class:`RequestError` and its subclasses inherit from both.
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 from cursus.client import errors as client
 from cursus.client.errors import CursusError
@@ -97,6 +95,26 @@ class ProducerFencedError(BrokerError):
     """Another producer has replaced this producer."""
 
 
+class RequestError(ConnectionError, BrokerError):
+    """A failed request that programs may catch as either of the two classes."""
+
+
+class _LoginRequiredRequestError(RequestError, AuthenticationRequiredError):
+    pass
+
+
+class _DeniedRequestError(RequestError, AuthorizationDeniedError):
+    pass
+
+
+class _InvalidRequestError(RequestError, ValidationError):
+    pass
+
+
+class _FencedRequestError(RequestError, ProducerFencedError):
+    pass
+
+
 class ProducerClosedError(CursusError):
     """``send()`` was called before ``start()`` or after ``close()``."""
 
@@ -113,12 +131,19 @@ class NotLeaderError(CursusError):
     """This client never raises this exception. It exists because programs may import it."""
 
 
-_COMBINED_CLASSES: dict[tuple[type, type], type[CursusError]] = {}
 _BY_CLASS = {"validation": ValidationError, "authorization": AuthorizationDeniedError}
 _BY_CODE = {
     "authentication_required": AuthenticationRequiredError,
     "producer_fenced": ProducerFencedError,
     "stale_producer_epoch": ProducerFencedError,
+}
+#: For each class of refusals, its subclass that is a :class:`ConnectionError` too.
+_AS_CONNECTION_ERROR: dict[type[BrokerError], type[BrokerError]] = {
+    BrokerError: RequestError,
+    AuthenticationRequiredError: _LoginRequiredRequestError,
+    AuthorizationDeniedError: _DeniedRequestError,
+    ValidationError: _InvalidRequestError,
+    ProducerFencedError: _FencedRequestError,
 }
 
 
@@ -143,17 +168,26 @@ def to_official_error(
     )
     if is_login_failure or error.code in {"not_a_broker", "bad_answer"}:
         return ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
-    connection_error = ConnectionError(
-        f"{error.code}: {error}{_format_fields(error)}", code=error.code, fields=error.fields
-    )
     if _is_network_failure(error) or isinstance(error, client.VersionConflict):
-        return connection_error
-    if isinstance(error, client.OutcomeUnknown) or refusal_is_connection_error:
-        return merge_errors(connection_error, to_broker_error(error))
+        return ConnectionError(_format_connection_text(error), code=error.code, fields=error.fields)
     cause = error.__cause__
-    if isinstance(cause, CursusError) and _is_network_failure(cause):
-        return merge_errors(to_broker_error(error), connection_error)
-    return to_broker_error(error)
+    is_connection_error = (
+        refusal_is_connection_error
+        or isinstance(error, client.OutcomeUnknown)
+        or (isinstance(cause, CursusError) and _is_network_failure(cause))
+    )
+    return to_broker_error(error, is_connection_error=is_connection_error)
+
+
+def to_send_error(error: CursusError) -> CursusError:
+    """Convert an error of a producer's ``send()``."""
+    if isinstance(error, client.ClientClosed):
+        return client.convert_error(error, ProducerClosedError)
+    return to_official_error(error)
+
+
+def _format_connection_text(error: CursusError) -> str:
+    return f"{error.code}: {error}{_format_fields(error)}"
 
 
 def _format_fields(error: CursusError) -> str:
@@ -164,11 +198,11 @@ def _format_fields(error: CursusError) -> str:
 
 def _is_network_failure(error: CursusError) -> bool:
     # An error with the field ``outcome`` is a response of the broker, so the network has worked.
-    unanswered = client.is_outcome_unknown(error) and "outcome" not in error.fields
+    unanswered = isinstance(error, client.OutcomeUnknown) and "outcome" not in error.fields
     return unanswered or isinstance(error, client.ConnectionFailed)
 
 
-def to_broker_error(error: CursusError) -> BrokerError:
+def to_broker_error(error: CursusError, *, is_connection_error: bool = False) -> BrokerError:
     """Convert an error to the :class:`BrokerError` for its code."""
     kind, retryable = classify(error.code)
     name = kind.name.lower()
@@ -178,53 +212,14 @@ def to_broker_error(error: CursusError) -> BrokerError:
     # Programs search the text for the code.
     code_suffix = "" if error.code in error.message else f" ({error.code})"
     code_suffix += _format_fields(error)
+    message = error.message + code_suffix
+    if is_connection_error:
+        error_type, message = _AS_CONNECTION_ERROR[error_type], _format_connection_text(error)
     return error_type(
         error.code,
         error_class=name,
         retryable=retryable,
-        message=error.message + code_suffix,
+        message=message,
         fields=error.fields,
         response=f"{error}{code_suffix}",
     )
-
-
-def merge_errors(error: CursusError, other: CursusError) -> CursusError:
-    """Return a copy of ``error`` that also has the class and the attributes of ``other``."""
-    return _joined(type(error), type(other), error.args, vars(other) | vars(error), cause=None)
-
-
-def _joined(
-    first: type[CursusError],
-    second: type[CursusError],
-    args: tuple[Any, ...],
-    state: Mapping[str, Any],
-    cause: BaseException | None,
-) -> CursusError:
-    """Create an error that is an instance of both classes. Pickled errors name this function."""
-    kind = _combine_classes(first, second)
-    error = kind.__new__(kind, *args)
-    error.__dict__.update(state)
-    error.__cause__ = cause
-    return error
-
-
-def _combine_classes(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
-    """Return an exception class that inherits from both classes."""
-
-    def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
-        _error_type, args, state, cause = CursusError.__reduce__(error)[1]
-        return _joined, (first, second, args, state, cause)
-
-    if issubclass(second, first):
-        return second
-    if (first, second) not in _COMBINED_CLASSES:
-        members = {"__reduce__": reduce, "__module__": first.__module__}
-        _COMBINED_CLASSES[first, second] = type(first.__name__, (first, second), members)
-    return _COMBINED_CLASSES[first, second]
-
-
-def add_official_class(error: CursusError) -> CursusError:
-    """Give an error the official class, besides the class that it has."""
-    if isinstance(error, client.ClientClosed):
-        return merge_errors(error, ProducerClosedError(error.message))
-    return merge_errors(error, to_official_error(error))

@@ -6,7 +6,6 @@ The producers and consumers of this package update them, and the application rea
 import threading
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
-from typing import cast
 
 from cursus.official.errors import BrokerError, ConnectionError, ProtocolError
 
@@ -63,10 +62,8 @@ class ClientMetrics:
 
 def classify_error(error: BaseException) -> str:
     """Return a metric label for an error: the error code of the broker, or the type of error."""
-    # An error with two classes gets the label of the first.
-    kinds = (kind for kind in type(error).__mro__ if kind in {BrokerError, ConnectionError})
-    if next(kinds, None) is BrokerError:
-        return cast(BrokerError, error).code
+    if isinstance(error, BrokerError) and not isinstance(error, ConnectionError):
+        return error.code
     if isinstance(error, ProtocolError):
         return "protocol"
     if isinstance(error, TimeoutError):

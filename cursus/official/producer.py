@@ -23,7 +23,7 @@ from cursus.official.connecting import (
     require_config,
     total_backoff_seconds,
 )
-from cursus.official.errors import ProducerClosedError, add_official_class, to_official_error
+from cursus.official.errors import ProducerClosedError, to_official_error, to_send_error
 from cursus.official.metrics import ClientMetrics
 from cursus.official.types import Key, text_of
 
@@ -206,7 +206,7 @@ class Producer:
             self._producer.put(self._config.topic, payload, key=key, partition=partition)
         except CursusError as error:
             self._bookkeeping.withdraw(partition)
-            raise add_official_class(error) from error
+            raise to_send_error(error) from error
         return sequence
 
     def flush(self) -> None:

@@ -5,38 +5,34 @@ This module wraps :class:`cursus.client.sync.Transaction`, with a new one for ea
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn, Self
+from typing import Any, Self
 
-from cursus.client import Fenced, TransactionAborted, sync
+from cursus.client import Fenced, TransactionAborted, Unavailable, sync
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import Connection, call_seconds, official_errors
 from cursus.official.errors import (
-    BrokerError,
     ProducerFencedError,
     ValidationError,
     to_broker_error,
 )
 from cursus.official.types import Key, ProducerSession, TransactionStatus, text_of
 
-__all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
-
-
-def unsupported(what: str) -> NoReturn:
-    """Raise an error about a missing feature. It exists because programs may import it."""
-    text = f"this version of the Cursus broker does not support {what} yet"
-    raise BrokerError("unsupported", error_class="validation", retryable=False, message=text)
+__all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer"]
 
 
 @contextmanager
 def _abort_as_broker_error() -> Iterator[None]:
     """Raise an abort as a plain :class:`BrokerError`, even if a network failure has caused it.
 
-    After a connection error, programs would retry their commit.
+    After a connection error or a retryable one, programs would retry their commit for ever. A
+    commit raises ``Unavailable`` only if a lack of disk space has aborted the transaction.
     """
     try:
         yield
-    except TransactionAborted as error:
-        raise to_broker_error(error) from error
+    except (TransactionAborted, Unavailable) as error:
+        aborted = to_broker_error(error)
+        aborted.retryable = False
+        raise aborted from error
 
 
 class TransactionalProducer:

@@ -3,7 +3,6 @@
 import _thread
 import asyncio
 import ctypes
-import pickle
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +12,8 @@ import pytest
 
 from client.help import run
 from cursus import client as aio
-from cursus.client import BrokerFailed, Extras, InvalidRequest, NotFound, RecordsLost, loop_thread
-from cursus.client.sync import Client, Consumer, Producer, Transaction
+from cursus.client import BrokerFailed, Extras, InvalidRequest, NotFound, loop_thread
+from cursus.client.sync import Client, Consumer, Producer
 from cursus.formats import arguments
 from cursus.testing import Broker
 
@@ -121,52 +120,22 @@ def test_memory_addresses_are_sent_with_one_warning(client, caplog, value):
         (lambda client: client.create_topic("bills", event_sourcing=True), False),
     ],
 )
-def test_a_bad_name_or_size_is_invalid_and_keeps_its_class(client, call, is_invalid):
-    with pytest.raises(BrokerFailed) as raised:
+def test_a_bad_name_or_size_is_invalid(client, call, is_invalid):
+    with pytest.raises(aio.NotAccepted) as raised:
         call(client)
-    assert isinstance(pickle.loads(pickle.dumps(raised.value)), InvalidRequest) is is_invalid
+    assert type(raised.value) is (InvalidRequest if is_invalid else BrokerFailed)
     assert "invalid true" not in str(raised.value)
 
 
-def test_the_epoch_of_a_subclass_is_its_own(client):
-    class Training(Transaction):
-        def __init__(self):
-            self.epoch = "first"
-            super().__init__(client, "training")
-
-    with Training() as training:
-        training.epoch += " pass"
-        training.put("bills", "e")
-    assert training.epoch == "first pass"
-    assert client.transaction_status("training").state == "committed"
-    del training.epoch
-    assert training.epoch == training.inner.epoch
-
-
-def test_a_subclass_can_still_extend_the_property_epoch(client):
-    class Labelled(Transaction):
-        @Transaction.epoch.setter
-        def epoch(self, value):
-            self.label = value
-
-    with Labelled(client, "labelled") as labelled:
-        labelled.epoch = "first"
-    assert (labelled.label, labelled.epoch, Transaction.epoch.fget(labelled)) == ("first", 0, 0)
-
-
-def test_unusable_extras_are_lost_records_in_put_but_not_in_send(client):
+def test_put_and_send_refuse_unusable_extras(client):
     async def main():
         async with aio.Client(str(client.inner.address)) as own, aio.Producer(own) as producer:
             for call in (producer.put, producer.send):
                 with pytest.raises(InvalidRequest, match="metadata must be") as raised:
                     await call("bills", "f", extras=Extras(metadata={"a": 1}))
-                errors.append(pickle.loads(pickle.dumps(raised.value)))
+                assert type(raised.value) is InvalidRequest
 
-    errors = []
     run(main())
-    assert [isinstance(error, RecordsLost) for error in errors] == [True, False]
-    assert all(isinstance(error, aio.OutcomeUnknown) for error in errors)
-    assert (errors[0].refused, errors[0].unknown) == (1, 0)
 
 
 @pytest.mark.slow

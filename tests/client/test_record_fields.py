@@ -14,7 +14,7 @@ import cursus
 from client.help import run
 from cursus import client as aio
 from cursus import errors as official
-from cursus.client import BrokerFailed, Extras, InvalidRequest, OutcomeUnknown, RecordsLost
+from cursus.client import Extras, InvalidRequest, RecordsLost
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 from cursus.formats.arguments import warn_of_raw_bytes
 from cursus.testing import Broker
@@ -75,23 +75,22 @@ def test_extras_with_a_clear_meaning_are_stored(client, extras, expected):
 
 
 @pytest.mark.parametrize(
-    ("extras", "old_class", "text"),
+    ("extras", "text"),
     [
-        (Extras(metadata={"a": 1}), OutcomeUnknown, "metadata must be bytes or str, not dict"),
-        (Extras(metadata=np.int64(7)), OutcomeUnknown, "metadata must be bytes or str"),
-        (Extras(metadata=b"m" * LONG), BrokerFailed, "metadata has 65536 bytes"),
-        (Extras("é" * 32_768), BrokerFailed, "event_type has 65536 bytes"),
-        (Extras("\ud800"), OutcomeUnknown, "event_type must"),
-        (Extras(schema_version=2**32), InvalidRequest, "schema_version must"),
-        (Extras(schema_version=1.5), InvalidRequest, "schema_version must"),
-        (Extras(aggregate_version=-1), InvalidRequest, "aggregate_version must"),
-        ({"event_type": "Paid"}, OutcomeUnknown, "extras must be an Extras"),
+        (Extras(metadata={"a": 1}), "metadata must be bytes or str, not dict"),
+        (Extras(metadata=np.int64(7)), "metadata must be bytes or str"),
+        (Extras(metadata=b"m" * LONG), "metadata has 65536 bytes"),
+        (Extras("é" * 32_768), "event_type has 65536 bytes"),
+        (Extras("\ud800"), "event_type must"),
+        (Extras(schema_version=2**32), "schema_version must"),
+        (Extras(schema_version=1.5), "schema_version must"),
+        (Extras(aggregate_version=-1), "aggregate_version must"),
+        ({"event_type": "Paid"}, "extras must be an Extras"),
     ],
 )
-def test_a_record_with_unusable_extras_fails_alone(client, extras, old_class, text):
+def test_a_record_with_unusable_extras_fails_alone(client, extras, text):
     error, stored = send_between_others(client, extras=extras)
-    assert isinstance(error, InvalidRequest)
-    assert isinstance(error, old_class)
+    assert type(error) is InvalidRequest
     assert text in str(error)
     assert list(stored) == [b"before", b"after"]
 
@@ -114,7 +113,8 @@ def test_the_blocking_put_copies_extras_and_counts_bad_ones_as_refused(client):
         with pytest.raises(RecordsLost) as raised:
             producer.flush()
     lost = pickle.loads(pickle.dumps(raised.value))
-    assert (lost.refused, lost.unknown, isinstance(lost, InvalidRequest)) == (1, 0, True)
+    assert (type(lost), lost.refused, lost.unknown) == (RecordsLost, 1, 0)
+    assert type(lost.__cause__) is InvalidRequest
     with Consumer(client, "bills", start=start, until="end") as bills:
         assert [bill.metadata for bill in bills] == [b"one"]
 
@@ -132,11 +132,11 @@ def test_extras_count_towards_the_size_of_a_batch(client):
     ("name", "text"),
     [("key", "k"), ("event_type", "e"), ("metadata", "m"), ("metadata", "  "), ("metadata", "🙂")],
 )
-def test_an_overlong_event_is_invalid_and_keeps_its_class(store, name, text):
+def test_an_overlong_event_is_only_invalid(store, name, text):
     event = {"key": next(_names), "value": "a", "version": 1}
     with pytest.raises(InvalidRequest, match=f"not stored: {name} has") as raised:
         store.append(**event | {name: text * (16_384 if text == "🙂" else LONG)})
-    assert isinstance(pickle.loads(pickle.dumps(raised.value)), OutcomeUnknown)
+    assert type(raised.value) is InvalidRequest
     assert store.append(**event | {name: text[0].encode()[:1] * 65_535}).version == 1
 
 

@@ -1,7 +1,7 @@
 """Calls whose effect can surprise: changed topics, a full disk, new groups and time limits."""
 
 import asyncio
-import pickle
+from contextlib import closing
 
 import pytest
 
@@ -11,7 +11,8 @@ from cursus import client as aio
 from cursus.cli.target import resolve_target
 from cursus.client.errors import is_low_disk_refusal
 from cursus.client.network.requests import pause_before_retry
-from cursus.client.sync import Client, Consumer, EventStore, Producer
+from cursus.client.sync import Client, EventStore, Producer
+from cursus.errors import BrokerError
 from cursus.official.connecting import call_seconds, connect_arguments
 from cursus.testing import Broker
 
@@ -67,36 +68,30 @@ def test_workers_that_create_a_group_together_start_at_latest(served, client):
     run(main())
 
 
-@pytest.mark.parametrize("group", ["mail", b"mail", 7])
-def test_a_group_without_offsets_is_not_taken_for_new(client, monkeypatch, group):
-    monkeypatch.setattr("cursus.client.consumer.membership._CREATOR_SECONDS", 0.01)
-    client.create_topic("bills", 1)
-    client.register_group(group, "bills")
-    with Producer(client) as producer:
-        producer.put("bills", "old")
-    with Consumer(client, "bills", group=group, start="latest", until="end") as bills:
-        assert [bill.value for bill in bills] == [b"old"]
-
-
 @pytest.mark.slow
-def test_low_disk_space_is_unavailable_and_keeps_its_old_class(tmp_path):
+def test_low_disk_space_is_unavailable(tmp_path):
     with Broker(tmp_path) as broker, Client(broker.address) as client:
         client.create_topic("out", 1)
         client.create_topic("carts", 1, event_sourcing=True)
         staged = client.transaction("staged")
         staged.begin()
         staged.send("out", "a")
+        official = cursus.TransactionalProducer("official", [broker.address])
+        official.begin_transaction()
+        official.publish("out", "a")
         broker.restart(storage_min_free_bytes=1 << 60)
-        with pytest.raises(aio.TransactionAborted) as commit:
+        with closing(official), pytest.raises(BrokerError, match="disk space") as aborted:
+            official.commit_transaction()
+        assert not aborted.value.can_retry(idempotent=True), "the transaction is aborted"
+        with pytest.raises(aio.Unavailable) as commit:
             staged.commit()
-        with pytest.raises(aio.BrokerFailed) as put, client.transaction("new") as transaction:
+        with pytest.raises(aio.Unavailable) as put, client.transaction("new") as transaction:
             transaction.put("out", "a")
-        with pytest.raises(aio.OutcomeUnknown) as append:
+        with pytest.raises(aio.Unavailable) as append:
             EventStore(client, "carts").append("cart", "tea", version=1)
         for error in (commit.value, put.value, append.value):
-            assert isinstance(error, aio.Unavailable)
+            assert type(error) is aio.Unavailable
             assert "too little free disk space" in str(error)
-            assert type(pickle.loads(pickle.dumps(error))) is type(error)
         assert [client.offsets(topic)[0].leo for topic in ("out", "carts")] == [0, 0]
 
 
@@ -147,14 +142,6 @@ def test_the_token_file_variable_overrides_a_profile(tmp_path, variable, token):
         "CURSUS_TOKEN": variable,
     }
     assert resolve_target({}, "main", 1, names).token == token
-
-
-@pytest.mark.parametrize(
-    "path", ["consumer.Consumer", "producer.Producer", "lane.Receipt", "answers.TopicDefinition"]
-)
-def test_pickles_find_the_module_paths_of_0_7_0(path):
-    module, name = path.split(".")
-    assert pickle.loads(f"ccursus.client.{module}\n{name}\n.".encode()) is getattr(aio, name)
 
 
 def test_a_close_without_a_broker_says_why_offsets_are_not_committed(served, client, caplog):

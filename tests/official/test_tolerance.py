@@ -20,7 +20,7 @@ from cursus import (
     ProducerConfig,
     TransactionalProducer,
 )
-from cursus.client import InvalidRequest, sync
+from cursus.client import sync
 
 UNSET = dict.fromkeys(("compression_type", "tls_cert_path", "tls_key_path", "principal"), "")
 KEYS = {uuid.UUID(int=7): b"00000000-0000-0000-0000-000000000007", 7: b"7", 0: b"0"}
@@ -124,9 +124,8 @@ def test_the_asyncio_producer_waits_for_room_in_order(broker):
 
     async def load():
         async with AsyncProducer(config) as producer:
-            with pytest.raises(InvalidRequest) as invalid:
+            with pytest.raises(BrokerError, match="too large"):
                 await producer.send("v", key="k" * 70_000)
-            assert isinstance(invalid.value, BrokerError)
             calls = [asyncio.create_task(producer.send(str(n))) for n in range(50)]
             await asyncio.sleep(0)
             calls.pop(7).cancel()

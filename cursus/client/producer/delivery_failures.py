@@ -41,7 +41,7 @@ from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from cursus.client.errors import CursusError, RecordsLost, is_outcome_unknown, records_lost_class
+from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost
 from cursus.client.network.backoff import log
 from cursus.client.producer.callers import find_error_receivers, list_live_contexts
 from cursus.console.terminal import format_quantity
@@ -305,12 +305,10 @@ class LossTracker:
         if total <= 0:  # awaited deliveries have raised all of them; see ``uncount_record``
             return
         cause = queue_error or next(loss.error for loss in counts if counts[loss] > 0)
-        unknown = sum(counts[loss] for loss in counts if is_outcome_unknown(loss.error))
-        # An error from before batching keeps its class too, so that ``except`` can match either.
-        kind = RecordsLost if queue_error is None else records_lost_class(type(queue_error))
+        unknown = sum(counts[loss] for loss in counts if isinstance(loss.error, OutcomeUnknown))
         lost = "1 record was" if total == 1 else f"{total} records were"
         refused = "1 was" if total - unknown == 1 else f"{total - unknown} were"
-        error = kind(
+        error = RecordsLost(
             f"{lost} lost: {refused} not accepted, the outcome of {unknown} is unknown; "
             f"first cause: {cause}",
             code=getattr(cause, "code", ""),

@@ -43,12 +43,9 @@ from cursus.client.batches import Extras
 from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import (
     CursusError,
-    InvalidRequest,
     NotFound,
     OutcomeUnknown,
     RecordsLost,
-    convert_error,
-    records_lost_class,
 )
 from cursus.client.introspection import running_loop
 from cursus.client.loop_affinity import (
@@ -278,13 +275,7 @@ class Producer:
         extras: Extras | None = None,
     ) -> Receipt:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
-        try:
-            delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
-        except InvalidRequest as error:
-            # Unlike put(), this method raises only the record's own error for unusable extras.
-            if isinstance(error, RecordsLost) and error.__cause__ is not None:
-                raise error.__cause__ from None
-            raise
+        delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
         # This is ``await delivery``, without a second check of the event loop.
         batch = delivery._batch
         return await batch.sender.wait_for_receipt(batch, delivery._number - 1)
@@ -310,12 +301,7 @@ class Producer:
             value = value.encode() if isinstance(value, str) else to_bytes(value)
         size = len(value) + RECORD_OVERHEAD
         if extras is not None:
-            try:
-                extras, extras_size = read_extras(extras)
-            except InvalidRequest as error:  # programs for 0.9.0 expect the error of a flush
-                lost = convert_error(error, records_lost_class(type(error)))
-                lost.refused = 1
-                raise lost from error
+            extras, extras_size = read_extras(extras)
             size += extras_size
         try:
             if key or partition is not None:

@@ -178,8 +178,7 @@ def test_flush_without_a_broker_times_out_once_and_counts_the_lost_records():
     with pytest.raises(RecordsLost) as caught:
         producer.flush(60)
     for error in (caught.value, pickle.loads(pickle.dumps(caught.value))):
-        assert isinstance(error, ConnectionFailed)
-        assert isinstance(error, RecordsLost)
+        assert type(error) is RecordsLost
         assert (error.refused, error.unknown) == (1000, 0)
         assert type(error.__cause__) is ConnectionFailed
     client.close()
@@ -231,9 +230,10 @@ def test_sync_send_raises_for_a_refused_record_and_flush_counts_the_puts(client,
         assert_send_raises(producer, record, error)
         producer.put(**record)
         producer.put(**record)
-        with pytest.raises(error) as caught:
+        with pytest.raises(RecordsLost) as caught:
             producer.flush()
         assert (caught.value.refused, caught.value.unknown) == (2, 0)
+        assert type(caught.value.__cause__) is error
 
 
 @pytest.mark.parametrize(("record", "error"), MISTYPED_RECORDS)

@@ -12,7 +12,6 @@ runs many programs.
 """
 
 import argparse
-import inspect
 import logging
 import sys
 import traceback
@@ -38,9 +37,6 @@ PARTITIONS = (0, 1)
 #: Seconds between automatic commits, and for a read that is expected to find nothing.
 COMMIT_SECONDS, EMPTY_READ_SECONDS = 0.05, 0.01
 READ_METHODS = ("get", "wait_for", "get_many", "max_records", "loop")
-#: So that the judge can also run against a release without this argument.
-HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).parameters
-WAIT_FOR_MAKES_A_TASK = sys.version_info < (3, 12)
 cancel_points = st.none() | st.integers(0, 11)
 #: Selects one of the runner's detours.
 detours = st.integers(0, 10)
@@ -294,7 +290,7 @@ class Programs(RuleBasedStateMachine):
             elif way == "wait_for":
                 self.receive(await runner.get_with_limit(consumer, seconds))
             elif way in ("get_many", "max_records"):
-                limit = {"max_records": count} if way == "max_records" and HAS_MAX_RECORDS else {}
+                limit = {"max_records": count} if way == "max_records" else {}
                 records = await call(consumer.get_many(seconds, **limit))
                 check_invariant(
                     "order", records and (not limit or len(records) <= count), str(records)
@@ -370,7 +366,7 @@ class Programs(RuleBasedStateMachine):
             else:
                 await self.runner.call_indirectly(detour, work)
         if body == "failure":
-            if detour == "wait_for" and not WAIT_FOR_MAKES_A_TASK:
+            if detour == "wait_for":
                 self.mark_processed()  # the reader itself has caught the exception
             else:
                 self.warning_reason = "the reader failed"

@@ -4,7 +4,6 @@ import asyncio
 import dataclasses
 import enum
 import json
-import sys
 import typing
 from inspect import getmembers, isclass
 from pkgutil import resolve_name
@@ -188,8 +187,8 @@ async def until_left(parent):
     try:
         await main()
     except SystemExit:
-        if os.getpid() != parent and sys.version_info >= (3, 14):
-            os._exit(0)  # asyncio itself hangs if a task ends in a forked child
+        if os.getpid() != parent:
+            os._exit(0)  # asyncio cannot end a task in a forked child
         raise
 
 asyncio.run(until_left(os.getpid()))
@@ -205,36 +204,6 @@ def test_a_child_that_leaves_the_blocks_of_its_parent_changes_nothing(served, fo
         done = python("-W", "ignore", "-c", fork + LEAVING, served.address)
         assert (done.stdout, done.stderr) == ("0 1 1 0\n", "")
         assert [record.value for record in read_records(client)] == [b"old", b"put", b"staged"]
-
-
-IN_A_BATCH = """
-import asyncio, os, sys
-from cursus.client import Client, ClientClosed, Producer
-
-async def main():
-    async with Client(sys.argv[1]) as client, Producer(client, linger=20) as producer:
-        for value in "abc":
-            await producer.put("t", value)
-        if os.fork() == 0:
-            try:
-                await producer.put("t", "child")
-            except ClientClosed as error:
-                print(error.code, flush=True)
-            os._exit(0)
-        os.wait()
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the child keeps the loop, as a daemon")
-def test_a_fork_from_c_inside_a_task_adds_nothing_to_the_batch_of_its_parent(served):
-    with sync.Client(served.address) as client:
-        client.create_topic("t", 1)
-        done = python("-c", FROM_C + IN_A_BATCH, served.address)
-        assert (done.stdout, done.stderr) == ("forked\n", "")
-        assert [record.value for record in read_records(client)] == [b"a", b"b", b"c"]
 
 
 DAEMON = """

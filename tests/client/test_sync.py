@@ -13,7 +13,7 @@ from server.running import RunningBroker, free_port
 from support.broker_process import BrokerProcess
 
 import cursus.client as core
-from cursus.client import ConnectionFailed, NotFound, RecordsLost, sync
+from cursus.client import ConnectionFailed, RecordsLost, sync
 
 
 def test_produce_and_consume(served: BrokerProcess) -> None:
@@ -70,7 +70,7 @@ def test_what_was_lost_is_raised(served: BrokerProcess) -> None:
     ):
         producer = sync.Producer(client)
         producer.put("missing", "x")
-        with pytest.raises(NotFound):
+        with pytest.raises(RecordsLost, match="topic not found"):
             producer.flush()
         producer.put("missing", None)  # type: ignore[arg-type]
         with pytest.raises(TypeError):

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -170,7 +171,29 @@ def test_importing_the_package_loads_nothing_else() -> None:
         "print(*(n for n in sys.modules if n.startswith(('cursus.', 'numpy', 'asyncio'))))"
     )
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert found.stdout == "\n"
+    assert sorted(found.stdout.split()) == ["cursus.official", "cursus.official.module_paths"]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("admin", "AdminClient"),
+        ("async_consumer", "AsyncConsumer"),
+        ("async_eventstore", "AsyncEventStore"),
+        ("async_producer", "AsyncProducer"),
+        ("config", "ProducerConfig"),
+        ("consumer", "Consumer"),
+        ("errors", "BrokerError"),
+        ("eventstore", "EventStore"),
+        ("metrics", "ClientMetrics"),
+        ("offsets", "OffsetClient"),
+        ("producer", "Producer"),
+        ("transaction", "TransactionalProducer"),
+        ("types", "Message"),
+    ],
+)
+def test_the_module_paths_of_the_official_client_have_its_classes(module, name):
+    assert getattr(import_module(f"cursus.{module}"), name) is getattr(cursus, name)
 
 
 def test_the_partition_of_a_key() -> None:

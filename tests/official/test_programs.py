@@ -15,7 +15,7 @@ from cursus import TopicDefinitionPatch as Patch
 
 PROGRAMS = Path(__file__).parent / "programs"
 #: Most programs name no broker; this one is there in place of localhost:9000.
-PRELUDE = "import sys, cursus.config; cursus.config.LOCAL[:] = [sys.argv[1]]; "
+PRELUDE = "import sys; from cursus.official.config import LOCAL; LOCAL[:] = [sys.argv[1]]; "
 
 
 @pytest.fixture

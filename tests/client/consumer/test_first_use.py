@@ -11,13 +11,6 @@ from cursus.client import Record
 from cursus.client.consumer.first_use import FirstUseWatch
 from cursus.types import Message
 
-try:
-    import orjson
-
-    ORJSON = [orjson.dumps]
-except ImportError:  # it has no wheel for the newest Python
-    ORJSON = []
-
 
 def record():
     return Record("t", 0, 7, b"v")
@@ -43,7 +36,7 @@ USES = [
     *((make, lambda it, m=make: (it == m(), it != m())) for make in (record, message, batch)),
     *((make, lambda it, m=make: (m() != it, m() == it)) for make in (record, message, batch)),
     *((record, use) for use in (lambda it: it.value, hash, matched)),
-    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars, *ORJSON)),
+    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars)),
     *((batch, use) for use in (len, bool, list, lambda it: it[-1], lambda it: [*reversed(it)])),
 ]
 

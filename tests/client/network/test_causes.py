@@ -56,8 +56,7 @@ def test_names_and_ports() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strict", [False, True], ids=["Python 3.11", "Python 3.13"])
-def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeypatch, strict):
+def test_a_plain_private_authority_is_accepted(tmp_path):
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     for words in (
         f"req -x509 {key} -keyout ca.key -out ca.pem -subj /CN=private",
@@ -65,26 +64,19 @@ def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeyp
         "x509 -req -in request -copy_extensions copy -CA ca.pem -CAkey ca.key -out pem",
     ):
         subprocess.run(["openssl", *words.split()], cwd=tmp_path, check=True, capture_output=True)
-    create = ssl.create_default_context
-
-    def default(**options):
-        context = create(**options)
-        context.verify_flags = ssl.VERIFY_X509_STRICT if strict else ssl.VERIFY_DEFAULT
-        return context
 
     async def main():
         async with Client(address, tls=client_context(str(tmp_path / "ca.pem"))) as client:
             assert await client.topics()
         await expect_failure(Client(address, tls=True), "unknown_authority")
 
-    monkeypatch.setattr(ssl, "create_default_context", default)
     files = {"tls_cert_path": str(tmp_path / "pem"), "tls_key_path": str(tmp_path / "key")}
     with RunningBroker(tmp_path / "logs", use_tls="true", **files) as broker:
         address = f"127.0.0.1:{broker.port}"
         run(main())
     assert client_context().check_hostname
-    own = default()
-    assert Client(address, tls=own).address.tls.verify_flags == default().verify_flags
+    own = ssl.create_default_context()
+    assert Client(address, tls=own).address.tls.verify_flags & ssl.VERIFY_X509_STRICT
 
 
 @pytest.mark.slow

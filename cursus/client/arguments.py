@@ -119,7 +119,7 @@ def read_acks(acks: Any) -> Any:
 def read_commit(commit: Any, default: float) -> Any:
     """Return the seconds between automatic commits, or ``None`` for no such commits."""
     if commit is True:
-        return 1  # as in earlier releases, so that a crash repeats no more records than there
+        return 1  # seconds, so that a crash repeats few records
     if isinstance(commit, str):
         number = to_number(commit)
         if number == 0:  # this can mean "never" as well as "at once"

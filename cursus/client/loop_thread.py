@@ -252,7 +252,7 @@ def _log_in_other_thread(record: logging.LogRecord) -> bool:
     writer = threading.Thread(target=write, name="cursus-log", daemon=False)
     try:
         writer.start()
-    except RuntimeError:  # Python 3.12 starts no thread in an atexit function
+    except RuntimeError:  # the process has reached its limit of threads
         return True
     writer.join(_LOG_WAIT_SECONDS)
     return False

@@ -39,7 +39,7 @@ def parse_starts(answers: Sequence[bytes], host: str) -> dict[int, int]:
     for answer in answers:
         fields = responses.parse_fields(answer)
         if "since" not in fields:  # other brokers ignore this field of the request
-            text = "this broker cannot find records by time; that needs version 0.22.0 or later"
+            text = "this broker cannot find records by time"
             raise BrokerFailed(text, code="time_search_unsupported", host=host)
         earliest = {item.partition: item.earliest for item in responses.parse_offsets(answer)}
         for numbers in _START.findall(fields["since"]):

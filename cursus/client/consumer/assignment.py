@@ -185,8 +185,8 @@ class GroupAssignment:
     def _list_just_removed(self) -> dict[int, PartitionState]:
         """Return the partitions that were lost with uncommitted records within one heartbeat.
 
-        Without handovers, a member would not know that yet, and programs rely on the effects. So
-        their ``commit()`` still raises ``CommitFenced``, and a partition that returns continues.
+        The application may still be working on those records. So its ``commit()`` must raise
+        ``CommitFenced`` instead of omitting them, and a partition that returns continues.
         """
         since = asyncio.get_running_loop().time() - self._heartbeat_seconds
         removed = self._partitions.removed if self.membership.hands_over else {}

@@ -80,8 +80,8 @@ class CloseOutcome(Enum):
 
 
 def _has_ended(context: ExecutionContext) -> bool:
-    if isinstance(context, Thread):  # before Python 3.13, an ended greenlet claims to be alive
-        return context not in threading.enumerate() or not introspection.is_alive(context)
+    if isinstance(context, Thread):
+        return not introspection.is_alive(context)
     return context.done()
 
 

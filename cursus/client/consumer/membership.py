@@ -94,7 +94,7 @@ class Membership:
     ) -> None:
         #: How long the application may keep a revoked partition, or ``None`` for no handovers.
         self.handover_seconds: float | None = None
-        #: Has the broker agreed to handovers? Earlier versions and upstream Cursus do not.
+        #: Has the broker agreed to handovers? Upstream Cursus does not.
         self.hands_over = False
         #: The partitions that this member may read and commit since its last join.
         self.held: frozenset[int] = frozenset()

@@ -125,7 +125,7 @@ async def _resolve_host(address: Address) -> Sequence[tuple[Any, ...]]:
 
     try:  # Thread.start() would wait, and under gevent run other greenlets inside this task
         _thread.start_new_thread(resolve, ())
-    except RuntimeError:  # Python 3.12 starts no thread in an atexit function
+    except RuntimeError:  # the process has reached its limit of threads
         resolve()
     return await asyncio.wrap_future(result)
 

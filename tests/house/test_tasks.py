@@ -11,7 +11,7 @@ import pytest
 from house.syntax import nodes
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ["broker", "storage"]
+PACKAGES = ["broker", "storage", "client", "official"]
 MAKE_A_TASK = {"create_task", "ensure_future", "TaskGroup"}
 #: These make a task of each coroutine among their arguments.
 WRAP_COROUTINES = {"gather", "shield", "as_completed"}

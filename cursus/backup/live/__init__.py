@@ -4,6 +4,6 @@ Start with ``update``, which has the order of the steps. It gets a cut from ``so
 ``rules`` whether the copy would lose anything, writes through ``spare``, and asks ``startup_check``
 whether the result can be restored. ``removals`` and ``rewrites`` tell the rules what a broker can
 have done. ``directory`` checks and locks the copy's directory, and ``state`` says what the copy
-remembers.
+remembers. ``preload`` imports in advance what an update may need.
 ``cursus.evidence.live_copy`` has the names of the files, and the lock of the readers.
 """

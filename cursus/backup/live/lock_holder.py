@@ -1,7 +1,5 @@
 """Name the process whose lock holds up the updates of a live copy, from ``/proc``."""
 
-# ``find_lock_holder`` needs this codec. Once the command has left root, it may be unable to import.
-import encodings.ascii  # noqa: F401
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -33,6 +33,7 @@ from cursus.backup.copy_files import BackupError, SourceFile, read_entry
 from cursus.backup.free_space import Reserve
 from cursus.backup.live import rules, startup_check
 from cursus.backup.live.directory import CopyDirectory, wait_for_lock
+from cursus.backup.live.preload import load_late_modules
 from cursus.backup.live.source import UpdateSource, open_update_source
 from cursus.backup.live.spare import Spare, list_sizes
 from cursus.backup.live.state import (
@@ -64,6 +65,7 @@ class LiveCopy:
     """The live copy of ``log_dir`` in the directory ``path``."""
 
     def __init__(self, log_dir: str, path: str, disk: Durable | None = None) -> None:
+        load_late_modules()
         self.log_dir, self.disk = log_dir, disk or Durable()
         self.path, self.backup = Path(path), Path(path, CURRENT, BACKUP)
         self.directory = CopyDirectory(self.path, log_dir, self.disk)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
+import yaml
 
 from cursus import layout
 from cursus.backup import trees
@@ -130,8 +131,6 @@ class SeriesFolder:
 
     def write_settings(self, settings: Mapping[str, Any]) -> Path:
         """Save the broker's settings as a configuration file, and return its path."""
-        import yaml  # a good night does not need it
-
         comment = (
             "# The broker's settings without its users, for the commands that `cursus backup`\n"
             "# has printed. No broker reads this file.\n"

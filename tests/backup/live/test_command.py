@@ -147,6 +147,18 @@ def test_the_service_imports_nothing_for_rewritten_files_or_a_damaged_log(shop):
         wait_for_line("no broker would start")
 
 
+@pytest.mark.slow
+def test_an_update_imports_nothing_to_wrap_wide_characters_for_a_terminal(shop):
+    (shop.root / "副本").mkdir()
+    program = build_watched_program(shop.root / "imports", WATCH_UPDATES)
+    words = [sys.executable, *program, *UPDATE.split()[1:], "副本"]
+    screen, terminal = os.openpty()
+    with open(screen, "rb", buffering=0) as shown, open(terminal, "wb") as output:
+        subprocess.run(words, cwd=shop.root, stdout=output, stderr=output, check=True)
+        assert "副本" in shown.read(4096).decode()
+    assert read_late_imports(shop.root / "imports") == []
+
+
 @pytest.mark.parametrize(("took", "pause"), [(1, 59), (30, 270), (1000, 2600)])
 def test_a_long_refusal_is_not_repeated_at_once(tmp_path, monkeypatch, took, pause):
     clock = [0]

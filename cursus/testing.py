@@ -12,8 +12,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Self
 
+from cursus.host.process_limit import describe_start_error
 from cursus.host.processes import describe_exit
-from cursus.server.child_launcher import PrivateChild, describe_start_error, encode_start_request
+from cursus.server.child_launcher import PrivateChild, encode_start_request
 from cursus.settings.load import load_without_corrections
 from cursus.settings.table import Config, ConfigError
 

@@ -12,3 +12,7 @@ class LogDirectoryError(Exception):
         super().__init__(message)
         self.code = code
         self.target = target
+
+    def __reduce__(self) -> tuple[type, tuple[str, str, str]]:
+        """Let a worker process send the error to its parent."""
+        return type(self), (self.code, str(self), self.target)

@@ -1,23 +1,23 @@
 """Share the large segments of a startup check between several processes.
 
-Each forked child scans its share with the same code and the same open directory as the parent, and
-sends the results through a pipe. The parent scans its own share in the meantime, and checks all
-results in the usual order. If a child fails, the parent scans the rest of its share. So the plan
-never depends on the children.
+Forked workers scan with the same code and the same open directory as the parent. The parent scans
+its own share in the meantime, and checks all results in the usual order. If a worker fails, the
+parent scans its segments. So the plan never depends on the workers.
 
 A spawned process would spend most of the saved time on imports. But a fork is safe only in a
 process with one thread, so all other processes scan alone. The broker does not use this module.
 
 ``evidence`` gives read-only access to the log directory. The *plan* is the result of the check. The
-*survey* is its first phase, which lists the segments. A *share* is the list of segments of one
-process, and the *owner* of a segment is the number of that process, with 0 for the parent.
+*survey* is its first phase, which lists the segments.
 """
 
+import math
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
-from cursus.host.processes import Channel, Child, fork_child, usable_processes
+from cursus.host.pool import Pool
+from cursus.host.processes import usable_processes
 from cursus.replay import startup
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
@@ -44,28 +44,41 @@ def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0
 def scan_in_processes(
     evidence: Evidence, segments: Sequence[SegmentFiles], processes: int
 ) -> Iterator[Iterator[ScannedSegment]]:
-    """Yield the scans of ``segments`` in order. No child outlives the ``with`` block."""
+    """Yield the scans of ``segments`` in order. No worker outlives the ``with`` block."""
     owners = _assign_processes(segments, processes)
-    with ExitStack() as children:
-        scans = {}
-        for owner in set(owners):
-            share = [
-                segment
-                for segment, assigned in zip(segments, owners, strict=True)
-                if assigned == owner
-            ]
-            if owner == _PARENT:
-                scans[owner] = scan(evidence, share)
-            else:
-                scans[owner] = _scan_in_child(evidence, share, children)
-        yield (next(scans[owner]) for owner in owners)
+
+    def scan_one(index: int, _advance: object) -> ScannedSegment:
+        (scanned,) = scan(evidence, [segments[index]])
+        return ScannedSegment(scanned.report, list(scanned.rows))
+
+    def receive_scan(index: int) -> ScannedSegment:
+        pool.wait_for(job := jobs.pop(index))
+        if job.is_done and job.error is None:
+            return job.result()
+        # If the worker has failed because of an error, the same error is now raised here.
+        return next(scan(evidence, [segments[index]]))
+
+    with Pool[int, ScannedSegment](backlog=math.inf) as pool:
+        with suppress(OSError):  # no more processes or descriptors are allowed
+            for _ in set(owners) - {_PARENT}:
+                pool.fork(scan_one)
+        jobs = {
+            index: pool.submit(index, cost=segments[index].ref.size)
+            for index, owner in enumerate(owners)
+            if owner != _PARENT and pool.workers
+        }
+        own_scans = scan(evidence, [it for index, it in enumerate(segments) if index not in jobs])
+        yield (
+            receive_scan(index) if index in jobs else next(own_scans)
+            for index in range(len(segments))
+        )
 
 
 def _assign_processes(segments: Sequence[SegmentFiles], processes: int) -> list[int]:
     """Return the number of the process that scans each segment. The parent is number 0.
 
     Consecutive segments go to different processes, so that the parent needs each result soon after
-    it is ready.
+    it is ready. The pool may exchange segments among the workers.
     """
     sizes = [item.ref.size if item.ref.size >= MIN_SEGMENT else 0 for item in segments]
     loads = [0] * max(min(processes, sum(sizes) // MIN_SHARE), 1)
@@ -75,32 +88,3 @@ def _assign_processes(segments: Sequence[SegmentFiles], processes: int) -> list[
         loads[owner] += size
         owners.append(owner)
     return owners
-
-
-def _scan_in_child(
-    evidence: Evidence, share: Sequence[SegmentFiles], children: ExitStack
-) -> Iterator[ScannedSegment]:
-    """Start a child that scans ``share``, and return its results."""
-
-    def work(parent: Channel) -> None:
-        for scanned in scan(evidence, share):
-            parent.send(ScannedSegment(scanned.report, list(scanned.rows)))
-
-    try:
-        return _receive_scans(evidence, share, fork_child(work, children))
-    except OSError:  # no more processes or descriptors are allowed
-        return scan(evidence, share)
-
-
-def _receive_scans(
-    evidence: Evidence, share: Sequence[SegmentFiles], child: Child
-) -> Iterator[ScannedSegment]:
-    """Yield the child's results. If the child exits early, scan the rest of its share here."""
-    for received_count in range(len(share)):
-        try:
-            scanned: ScannedSegment = child.receive()
-        except EOFError:
-            # If the child has ended because of an error, the same error is now raised here.
-            yield from scan(evidence, share[received_count:])
-            return
-        yield scanned

@@ -1,10 +1,15 @@
-"""Say in plain words that a command cannot go on, because the system starts no further thread."""
+"""Say in plain words why the system starts no further process or thread."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 PROCESS_LIMIT: Final = "the account has reached its limit of processes (ulimit -u)"
+
+
+def describe_start_error(error: OSError) -> str:
+    """Say why the system has started no process."""
+    return PROCESS_LIMIT if isinstance(error, BlockingIOError) else error.strerror or str(error)
 
 
 @contextmanager

@@ -2,25 +2,25 @@
 
 :func:`start_child` runs a new interpreter, and works in any process. :func:`fork_child` shares all
 that the parent has read, but needs a process with one thread. Both raise ``OSError`` if the system
-starts no process, so that the caller can do the work itself. Neither needs a thread. Ctrl-C reaches
-only the parent, and no child outlives it. Parallel scans and database builds use this module.
+starts no process. Neither needs a thread. Ctrl-C reaches only the parent, and no child outlives it.
+``pool`` distributes tasks over such children.
 
-A message is a length followed by a pickle. To keep the startup of commands fast, modules that only
-some functions need are imported inside those functions.
+A message is a length followed by a pickle.
 """
 
+import ctypes
 import errno
 import os
 import pickle
+import selectors
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
-
-if TYPE_CHECKING:
-    from subprocess import Popen
+from typing import Any, Final, NoReturn
+lazy from subprocess import Popen, TimeoutExpired
 
 #: Maximum number of processes that share work by a fork. Each one needs its own read window.
 MAX_PROCESSES: Final = 4
@@ -31,21 +31,13 @@ _KILL_SECONDS: Final = 1
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 
 
-def count_cores() -> int:
-    """Return the number of cores that this process may run on."""
-    try:
-        return len(os.sched_getaffinity(0))
-    except AttributeError, OSError:  # only Linux can tell
-        return os.cpu_count() or 1
-
-
 def usable_processes() -> int:
     """Return the number of processes that may share work by a fork. It is 1 if none is safe."""
     try:
         threads = len(os.listdir("/proc/self/task"))  # includes the threads of C libraries
     except OSError:
         return 1
-    return min(count_cores(), MAX_PROCESSES) if threads == 1 else 1
+    return min(os.process_cpu_count() or 1, MAX_PROCESSES) if threads == 1 else 1
 
 
 class Channel:
@@ -73,13 +65,11 @@ class Channel:
         length = int.from_bytes(self._read_exactly(_LENGTH_BYTES))
         return pickle.loads(self._read_exactly(length))
 
-    def _read_exactly(self, length: int) -> bytearray:
+    def _read_exactly(self, length: int) -> bytes:
         while len(self._received) < length:
             if not self._read_more():
                 raise EOFError
-        taken = self._received[:length]
-        del self._received[:length]
-        return taken
+        return self._received.take_bytes(length)
 
     def _read_more(self) -> bool:
         more = os.read(self._read_fd, _PIPE_BYTES)
@@ -117,7 +107,7 @@ class Child(Channel):
         self._ended = True
         try:
             if self._spawned is None:
-                return end_child(self.pid)
+                return _kill_forked(self.pid)
             self._spawned.kill()
             return self._spawned.wait() if wait else 0
         finally:
@@ -140,8 +130,6 @@ def wait_for_messages(children: Collection[Child], seconds: float | None = None)
 def _wait_for_pipes(
     read_fds: Sequence[int], write_fds: Sequence[int], seconds: float | None
 ) -> set[int]:
-    import selectors
-
     # select() fails for high descriptors, and epoll needs a descriptor of its own.
     with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
         for pipe in read_fds:
@@ -156,8 +144,6 @@ def end_children(children: Collection[Child], grace: float) -> None:
 
     Even SIGKILL may not end a process that waits for a disk, so this does not wait for ever.
     """
-    from subprocess import Popen, TimeoutExpired
-
     spawned = [child._spawned for child in children if child._spawned is not None]
     try:
         for stop, seconds in ((Popen.terminate, grace), (Popen.kill, _KILL_SECONDS)):
@@ -172,7 +158,7 @@ def end_children(children: Collection[Child], grace: float) -> None:
             child.end(wait=False)
 
 
-def end_child(child: int) -> int:
+def _kill_forked(child: int) -> int:
     """Kill a forked child, wait for it, and return its exit code."""
     with suppress(ProcessLookupError, ChildProcessError):  # the caller may ignore SIGCHLD
         os.kill(child, signal.SIGKILL)
@@ -209,11 +195,9 @@ def _is_same_directory(entry: str, folder: str) -> bool:
 
 def start_child(module: str, function: str) -> Child:
     """Call a function in a new interpreter. It must begin with :func:`connect_to_parent`."""
-    import subprocess
-
     with ExitStack() as child_ends, ExitStack() as parent_ends:
         (read_fd, write_fd), (stdin, stdout) = _open_pipes(parent_ends, child_ends)
-        process = subprocess.Popen(
+        process = Popen(
             [*python_command(module, function), str(os.getpid())],
             stdin=stdin,
             stdout=stdout,
@@ -290,36 +274,25 @@ def end_with_parent(parent: int, grace: float = 0) -> None:
     started this process ends. If neither a thread nor that signal is available, the process ends
     when its next message fails.
     """
-    kernel_will_kill = not grace and _set_parent_death_signal(signal.SIGKILL)
-    if not kernel_will_kill and not _watch_parent(parent, grace):
-        # No thread can start, so fall back to the kernel.
-        _set_parent_death_signal(signal.SIGTERM)
+    if grace or not _set_parent_death_signal(signal.SIGKILL):
+        try:
+            threading.Thread(target=_watch_parent, args=(parent, grace), daemon=True).start()
+        except RuntimeError:  # no thread can start
+            _set_parent_death_signal(signal.SIGTERM)
     if os.getppid() != parent:  # it has ended before this call
         os._exit(1)
 
 
 def _set_parent_death_signal(number: int) -> bool:
     """Have Linux send a signal when the parent ends. Return whether that is supported."""
-    import ctypes
-
     prctl = getattr(ctypes.CDLL(None), "prctl", None)  # only Linux has it
     return prctl is not None and not prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
 
 
-def _watch_parent(parent: int, grace: float) -> bool:
-    """Start a thread that ends this process after its parent. Return whether it started."""
-    import threading
-
-    def watch() -> NoReturn:
-        while os.getppid() == parent:
-            time.sleep(_POLL_SECONDS)
-        if grace:
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-            time.sleep(grace)
-        os._exit(1)
-
-    try:
-        threading.Thread(target=watch, daemon=True).start()
-    except RuntimeError:
-        return False
-    return True
+def _watch_parent(parent: int, grace: float) -> NoReturn:
+    while os.getppid() == parent:
+        time.sleep(_POLL_SECONDS)
+    if grace:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        time.sleep(grace)
+    os._exit(1)

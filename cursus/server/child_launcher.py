@@ -14,7 +14,6 @@ import subprocess
 from contextlib import ExitStack, suppress
 from typing import IO, Final
 
-from cursus.host.process_limit import PROCESS_LIMIT
 from cursus.host.processes import python_command
 
 #: NumPy would start threads, and uvicorn fails if an inherited WEB_CONCURRENCY is no number.
@@ -83,8 +82,3 @@ class PrivateChild:
 def encode_start_request(**request: object) -> bytes:
     """Encode the start request, which makes the child start its broker."""
     return json.dumps(request | {"parent": os.getpid()}, default=os.fspath).encode() + b"\n"
-
-
-def describe_start_error(error: OSError) -> str:
-    """Say why the system has started no process."""
-    return PROCESS_LIMIT if isinstance(error, BlockingIOError) else error.strerror or str(error)

@@ -168,7 +168,6 @@ def _run_tasks(
 ) -> int:
     """Check each source, and export it if ``export_dir`` is set. Return the worst exit code."""
     from cursus import layout
-    from cursus.host.processes import count_cores
     from inspect_db.fleet import board, exports, processes
     from inspect_db.load import BuildOptions
 
@@ -186,7 +185,7 @@ def _run_tasks(
     tasks = [board.Task(path, options, export_dir, force, build_flags) for path in user_paths]
     if scheduler is None:
         result_stream = processes.run_locally(
-            tasks, jobs or min(count_cores(), 8), timeout, print_message
+            tasks, jobs or min(os.process_cpu_count() or 1, 8), timeout
         )
     else:
         require_module("distributed")

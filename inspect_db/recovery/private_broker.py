@@ -23,10 +23,9 @@ from msgspec import structs
 from cursus.client import Client
 from cursus.client.network.address import Address, dial
 from cursus.client.network.connection import BrokerConnection
-from cursus.host.process_limit import PROCESS_LIMIT
+from cursus.host.process_limit import PROCESS_LIMIT, describe_start_error
 from cursus.server.child_launcher import (
     PrivateChild,
-    describe_start_error,
     encode_start_request,
 )
 from inspect_db.failure import Failure

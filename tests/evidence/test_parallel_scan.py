@@ -34,7 +34,8 @@ def no_fork():
     raise BlockingIOError
 
 def half_a_result(pipe, data):
-    os.write = lambda pipe, data: (write(pipe, data[:200]), os.kill(os.getpid(), 9))
+    if os.getpid() != parent:
+        os.write = lambda pipe, data: (write(pipe, data[:200]), os.kill(os.getpid(), 9))
     return write(pipe, data)
 
 def result(plan, log_dir):

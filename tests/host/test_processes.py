@@ -125,13 +125,3 @@ def test_a_system_without_fork_starts_no_child(monkeypatch):
     monkeypatch.delattr(os, "fork")
     with pytest.raises(OSError, match="not implemented"):
         processes.start_child("children", "echo")
-
-
-def test_the_cores_are_those_that_the_process_may_use(monkeypatch):
-    monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {3, 5, 9}, raising=False)
-    assert processes.count_cores() == 3
-    monkeypatch.delattr(os, "sched_getaffinity")
-    assert processes.count_cores() == 64
-    monkeypatch.setattr(os, "cpu_count", lambda: None)
-    assert processes.count_cores() == 1

@@ -10,30 +10,19 @@ different shards must not collide. So with two processes, one assigns the IDs 1,
 the other 2, 4, 6.
 """
 
-import errno
 import os
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from typing import Final, NoReturn
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
 
 import apsw
 
-from cursus.console.display import safe_text
-from cursus.evidence.directory import LogDirectoryError
-from cursus.host.processes import Child, count_cores, start_child, wait_for_messages
+from cursus.host.pool import Job, Pool, WorkerLostError
 from inspect_db.load.options import BuildError, BuildOptions
 from inspect_db.load.scan.digests import DigestingDirectory
 from inspect_db.load.scan.records import RecordHeaders
 from inspect_db.load.scan.segment_loader import ScanResult, ScanTask, SegmentLoader
-from inspect_db.load.scan.worker import (
-    TABLES,
-    BytesScanned,
-    ScanDone,
-    ShardReady,
-    WorkerFailed,
-    WorkerSetup,
-)
+from inspect_db.load.scan.worker import TABLES, ShardedScan, WorkerSetup
 
 #: By default, use several processes only if there are at least this many bytes to scan. A single
 #: process is faster for less data.
@@ -49,7 +38,7 @@ def count_scan_processes(options: BuildOptions, tasks: Sequence[ScanTask]) -> in
     if options.jobs is not None:
         return max(1, min(options.jobs, len(tasks)))
     has_enough_data = sum(task.bytes for task in tasks) >= MIN_PARALLEL_BYTES
-    return min(2, count_cores(), len(tasks)) if has_enough_data and tasks else 1
+    return min(2, os.process_cpu_count() or 1, len(tasks)) if has_enough_data and tasks else 1
 
 
 def scan_in_process(
@@ -95,118 +84,49 @@ def scan_in_parallel(
         )
         for index in range(1, jobs)
     ]
-    workers: list[Child] = []
-    with ExitStack() as stack:
+    with Pool[ScanTask, ShardedScan](backlog=_QUEUED_BYTES, on_progress=on_progress) as pool:
         with suppress(OSError):
             for setup in setups:
-                workers.append(worker := start_child("inspect_db.load.scan.worker", "main"))
-                stack.callback(worker.end)
-                worker.send(setup)
-        loader = SegmentLoader(connection, evidence, options, headers)
-        yield from _Pool(loader, workers, tasks, on_progress).run()
+                pool.spawn("inspect_db.load.scan.worker", "main").send(setup)
+        # The workers begin with the last segment, and this process takes the first ones back.
+        min_cost = _QUEUED_BYTES // _QUEUED_TASKS
+        pending = [pool.submit(task, max(task.bytes, min_cost)) for task in reversed(tasks)]
 
+        def on_own_progress(size: int) -> None:
+            on_progress(size)
+            _raise_errors(pool.collect(seconds=0))
 
-class _Pool:
-    """Divides the segments between this process and the workers, and combines the results."""
-
-    def __init__(
-        self,
-        loader: SegmentLoader,
-        workers: list[Child],
-        tasks: Sequence[ScanTask],
-        on_progress: Callable[[int], None],
-    ) -> None:
-        self.loader = loader
-        self.connection = loader.connection
-        #: For each worker, the indexes of the tasks that it has not finished.
-        self.tasks_by_worker: dict[Child, deque[int]] = {worker: deque() for worker in workers}
-        self.tasks = tasks
-        self.on_progress = on_progress
-        #: This process scans the tasks before ``_front``, and workers those from ``_back`` onwards.
-        self._front, self._back = 0, len(tasks)
-        # The finished shards and the results from the workers, by the index of their task.
-        self._shards: dict[int, list[str]] = {}
-        self._done: dict[int, ScanResult] = {}
-        loader.on_progress = self._on_own_progress
-
-    def run(self) -> Iterator[ScanResult]:
-        """Scan all segments. Yield the result of each when its rows are in the database."""
-        for worker in self.tasks_by_worker:
-            self._assign_tasks(worker)
-        while self._front < self._back:
-            task = self.tasks[self._front]
-            self._front += 1
-            self.connection.execute("begin")
-            scanned = self.loader.load(task)
-            self.connection.execute("commit")
-            yield scanned
-        for index in range(self._back, len(self.tasks)):
-            while index not in self._done:
-                self._receive_messages(timeout=None)
-            for path in self._shards.pop(index, ()):
-                self._merge_shard(path)
-            yield self._done.pop(index)
-
-    def _assign_tasks(self, worker: Child) -> None:
-        assigned = self.tasks_by_worker[worker]
-        while (
-            self._front < self._back
-            and len(assigned) < _QUEUED_TASKS
-            and sum(self.tasks[index].bytes for index in assigned) < _QUEUED_BYTES
-        ):
-            self._back -= 1
-            assigned.append(self._back)
-            worker.send(self.tasks[self._back])
-
-    def _on_own_progress(self, size: int) -> None:
-        self.on_progress(size)
-        self._receive_messages(timeout=0)
-
-    def _receive_messages(self, timeout: float | None) -> None:
-        """Read one message from each worker that has sent one.
-
-        If ``timeout`` is ``None``, wait until there is a message.
-        """
-        for worker in wait_for_messages(self.tasks_by_worker, timeout):
-            try:
-                message = worker.receive()
-            except EOFError as error:
-                raise BuildError(
-                    f"a process that read segments {error}; no database was made"
-                ) from None
-            if isinstance(message, BytesScanned):
-                self.on_progress(message.bytes)
-            elif isinstance(message, ShardReady):
-                # A worker runs its tasks in order, so the shard belongs to its first one.
-                self._shards.setdefault(self.tasks_by_worker[worker][0], []).append(message.path)
-            elif isinstance(message, ScanDone):
-                self._done[self.tasks_by_worker[worker].popleft()] = message.scanned
-                self._assign_tasks(worker)
-            else:
-                _raise_worker_error(message)
-
-    def _merge_shard(self, path: str) -> None:
-        connection = self.connection
-        connection.execute("attach ? as shard", (path,))
-        try:
+        loader = SegmentLoader(connection, evidence, options, headers, on_own_progress)
+        while pool.take_back() is not None:
             connection.execute("begin")
-            for table in TABLES:
-                connection.execute(f"insert into main.{table} select * from shard.{table}")
+            scanned = loader.load(pending.pop().task)
             connection.execute("commit")
-        finally:
-            with suppress(apsw.Error):  # detaching fails if a full disk has left a transaction open
-                connection.execute("detach shard")
-        os.unlink(path)
+            yield scanned
+        while pending:
+            while not pending[-1].is_done:
+                _raise_errors(pool.collect())
+            scanned, shards = pending.pop().result()
+            for path in shards:
+                _merge_shard(connection, path)
+            yield scanned
 
 
-def _raise_worker_error(failed: WorkerFailed) -> NoReturn:
-    """Raise the error that a worker has reported, with its original kind."""
-    if failed.kind == "database":
-        raise getattr(apsw, failed.name, apsw.Error)(failed.message)
-    if failed.kind == "evidence":
-        raise LogDirectoryError("log_dir_unreadable", failed.message)
-    if failed.kind == "system":
-        raise OSError(failed.errno or errno.EIO, failed.message)
-    raise BuildError(
-        f"a process that read segments failed: {failed.name}: {safe_text(failed.message)}"
-    )
+def _raise_errors(finished: Iterable[Job[ScanTask, ShardedScan]]) -> None:
+    try:
+        for job in finished:
+            job.result()
+    except WorkerLostError as error:
+        raise BuildError(f"a process that read segments {error}; no database was made") from None
+
+
+def _merge_shard(connection: apsw.Connection, path: str) -> None:
+    connection.execute("attach ? as shard", (path,))
+    try:
+        connection.execute("begin")
+        for table in TABLES:
+            connection.execute(f"insert into main.{table} select * from shard.{table}")
+        connection.execute("commit")
+    finally:
+        with suppress(apsw.Error):  # detaching fails if a full disk has left a transaction open
+            connection.execute("detach shard")
+    os.unlink(path)

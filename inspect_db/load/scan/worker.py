@@ -6,6 +6,7 @@ parent copies the shards to its database and deletes them.
 """
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -13,10 +14,10 @@ from typing import Final
 
 import apsw
 
-from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.location import Location
 from cursus.evidence.gc_tuning import collect_rarely
-from cursus.host.processes import Channel, connect_to_parent
+from cursus.host.pool import serve
+from cursus.host.processes import connect_to_parent
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.digests import DigestingDirectory
 from inspect_db.load.scan.records import RecordHeaders
@@ -45,50 +46,24 @@ class WorkerSetup:
     handles: dict[str, str]
 
 
-@dataclass(frozen=True, slots=True)
-class BytesScanned:
-    """The worker has scanned this number of additional bytes."""
-
-    bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class ShardReady:
-    """A shard is complete."""
-
-    path: str
-
-
-@dataclass(frozen=True, slots=True)
-class ScanDone:
-    """A segment was scanned, and all of its shards are complete."""
-
-    scanned: ScanResult
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerFailed:
-    """The worker has failed. ``kind`` is ``database``, ``evidence``, ``system`` or ``other``."""
-
-    kind: str
-    name: str
-    message: str
-    errno: int | None = None
+#: The result of a scan, and the paths of the shards with its rows.
+type ShardedScan = tuple[ScanResult, list[str]]
 
 
 class _Worker:
-    def __init__(self, setup: WorkerSetup, parent: Channel) -> None:
+    def __init__(self, setup: WorkerSetup) -> None:
         self.setup = setup
-        self.parent = parent
         self.headers = RecordHeaders(setup.first_header_id, setup.header_id_step)
         self._shard_count = 0
         self._shard_bytes = 0
-        self._path = ""
+        #: The shards of the current task.
+        self._paths: list[str] = []
 
-    def scan(self, task: ScanTask) -> None:
-        """Scan one segment, and send its progress, its shards and its result to the parent."""
+    def scan(self, task: ScanTask, advance: Callable[[int], None]) -> ShardedScan:
+        """Scan one segment into new shards."""
         entries = filter(None, (task.entry, task.files.index, task.checksums))
         options = self.setup.options
+        self._paths = []
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
             # Use the parent's directory entries, so that a file that was replaced since is
             # detected.
@@ -97,35 +72,32 @@ class _Worker:
             loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)
 
             def on_progress(size: int) -> None:
-                self.parent.send(BytesScanned(size))
+                advance(size)
                 self._shard_bytes += size
                 if self._shard_bytes >= SHARD_BYTES:
-                    self._send_shard(loader.connection)
+                    loader.connection.execute("commit")
+                    loader.connection.close()
                     loader.connection = self._new_shard()
 
             loader.on_progress = on_progress
             try:
                 scanned = loader.load(task)
-                self._send_shard(loader.connection)
+                loader.connection.execute("commit")
             finally:
                 loader.connection.close()
-        self.parent.send(ScanDone(scanned))
+        return scanned, self._paths
 
     def _new_shard(self) -> apsw.Connection:
         self._shard_count += 1
         self._shard_bytes = 0
-        self._path = f"{self.setup.shard_prefix}-{self._shard_count}"
-        os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-        connection = open_for_writing(self._path)
+        path = f"{self.setup.shard_prefix}-{self._shard_count}"
+        self._paths.append(path)
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        connection = open_for_writing(path)
         for statement in _shard_tables():
             connection.execute(statement)
         connection.execute("begin")
         return connection
-
-    def _send_shard(self, connection: apsw.Connection) -> None:
-        connection.execute("commit")
-        connection.close()
-        self.parent.send(ShardReady(self._path))
 
 
 @cache
@@ -136,26 +108,9 @@ def _shard_tables() -> tuple[str, ...]:
     return tuple(str(statements[table]) for table in TABLES)
 
 
-def _describe_failure(error: BaseException) -> WorkerFailed:
-    name, message = type(error).__name__, str(error)
-    if isinstance(error, apsw.Error):
-        return WorkerFailed("database", name, message)
-    if isinstance(error, LogDirectoryError):
-        return WorkerFailed("evidence", name, message)
-    if isinstance(error, OSError):
-        return WorkerFailed("system", name, error.strerror or message, error.errno)
-    return WorkerFailed("other", name, message)
-
-
 def main() -> None:
     """Scan the segments that the parent sends."""
     collect_rarely()
     parent = connect_to_parent()
-    try:
-        worker = _Worker(parent.receive(), parent)
-        while True:
-            worker.scan(parent.receive())
-    except BaseException as error:
-        with suppress(BrokenPipeError):  # the error may be that the parent has exited
-            parent.send(_describe_failure(error))
-    os._exit(1)
+    with suppress(EOFError):  # the parent has ended
+        serve(_Worker(parent.receive()).scan, parent)

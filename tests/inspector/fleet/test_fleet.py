@@ -139,7 +139,8 @@ def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
 
     def stopped_child():
         assert processes.examine_in_child(task, 300).status == "starts_clean"
-        (child,) = processes._idle_children
+        (pool,) = processes._idle_pools
+        (child,) = pool.workers
         os.kill(child.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, child.pid, os.WSTOPPED)
         return child.pid
@@ -153,6 +154,7 @@ def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
         processes.examine_in_child(task, 300).reason
         == "the process that read it was killed by signal 9"
     )
+    processes.end_idle_children()
     with closing(processes.run_locally([task], 1, 300)) as lines:
         assert [line.status for line in lines] == ["starts_clean"]
 

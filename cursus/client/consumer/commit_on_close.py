@@ -100,6 +100,12 @@ def _is_idle(
     return not introspection.has_failed(future) if future.done() else is_harmless(future)
 
 
+def _list_eager_creators(task: AnyFuture) -> list[AnyFuture]:
+    """Return the tasks inside whose ``create_task()`` calls this task is running."""
+    creator = introspection.find_eager_creator(task)
+    return [] if creator is None else [creator, *_list_eager_creators(creator)]
+
+
 class RecordOwner:
     """A context that owns unprocessed records, or waits for one that does.
 
@@ -141,7 +147,8 @@ class RecordOwner:
         """
         if wait is None:
             if isinstance(self.context, asyncio.Task):
-                introspection.call_when_done(self.context, self._note_other_tasks)
+                note = partial(self._note_other_tasks, _list_eager_creators(self.context))
+                introspection.call_when_done(self.context, note)
             return
         self._wait = wait
         # A plain wait lasts until the context ends. A detachable one counts only if _note_wait()
@@ -151,10 +158,14 @@ class RecordOwner:
             self._siblings = wait.siblings if wait.resumes_on_first else ()
             introspection.call_when_done(wait.detachable.future, lambda _: self._note_wait(wait))
 
-    def _note_other_tasks(self, task: asyncio.Task[Any]) -> None:
-        """If the task has returned ``None``, list the active tasks for ``is_continued_only_by``."""
+    def _note_other_tasks(self, creators: list[AnyFuture], task: asyncio.Task[Any]) -> None:
+        """If the task has returned ``None``, list the active tasks for ``is_continued_only_by``.
+
+        The ``creators`` of an eager task may have taken its records and failed by now.
+        """
         if not introspection.has_failed(task) and task.result() is None:
-            self._other_tasks = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
+            tasks = (*creators, *asyncio.all_tasks())
+            self._other_tasks = tuple(other for other in tasks if not _is_idle(other))
 
     def _note_wait(self, wait: Wait) -> None:
         """Record, as the context ends, whether its waiter is still waiting."""

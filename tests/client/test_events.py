@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from support.eager_tasks import also_with_eager_tasks
 
 from client.help import BrokerProcess, Faults, run
 from cursus.client import (
@@ -30,6 +31,7 @@ async def read_values(store: EventStore, key: str) -> list[bytes]:
     return [event.value for event in (await store.read(key, snapshot=False)).events]
 
 
+@also_with_eager_tasks
 def test_events_and_snapshots(served: BrokerProcess) -> None:
     with sync.Client(served.address, tls=served.tls) as client:
         client.create_topic("accounts", 1, event_sourcing=True)

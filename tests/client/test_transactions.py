@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from server.running import Controls, RunningBroker
+from support.eager_tasks import also_with_eager_tasks
 
 from client.help import BrokerProcess, Faults, run
 from cursus.client import (
@@ -92,6 +93,7 @@ def test_a_refused_record_prevents_the_commit(served: BrokerProcess, waits: bool
     run(main())
 
 
+@also_with_eager_tasks
 def test_a_cancelled_call_prevents_the_commit(served: BrokerProcess) -> None:
     async def main() -> None:
         async with clients(served) as (client, _, other):

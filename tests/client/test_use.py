@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 from support.broker_process import BrokerProcess
+from support.eager_tasks import also_with_eager_tasks
 
 from client.help import run
 from cursus.client import (
@@ -85,6 +86,7 @@ def test_records_come_back_as_they_were_sent(served: BrokerProcess, compression:
     run(main())
 
 
+@also_with_eager_tasks
 def test_records_of_a_key_stay_in_order_in_one_partition(served: BrokerProcess) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:

@@ -7,6 +7,7 @@ import uuid
 import pytest
 from server.running import RunningBroker
 from support.broker_process import BrokerProcess
+from support.eager_tasks import also_with_eager_tasks
 
 import cursus
 from cursus import (
@@ -119,6 +120,7 @@ def test_a_transaction_without_an_answer_raises_a_connection_error(tmp_path):
     producer.close()
 
 
+@also_with_eager_tasks
 def test_the_asyncio_producer_waits_for_room_in_order(broker):
     config = ProducerConfig("t", [broker.address], buffer_size=7, linger_ms=600_000)
 

@@ -9,6 +9,7 @@ from itertools import groupby, islice
 
 import pytest
 from server.running import RunningBroker
+from support.eager_tasks import also_with_eager_tasks
 
 import cursus
 from client.help import Proxy, run, run_unawaited
@@ -93,6 +94,7 @@ def test_the_official_asyncio_consumer_is_closed_during_a_record(broker, ten, fa
     assert read_offset_and_member_count(ten) == (committed, 0)
 
 
+@also_with_eager_tasks
 def test_a_loop_that_another_task_continues_has_a_new_reader(broker, ten):
     async def fail(records):
         raise KeyError((await anext(records)).offset)
@@ -193,6 +195,7 @@ def test_a_group_that_stopped_at_a_marker_passes_it(ten):
     assert read_offset_and_member_count(ten) == (12, 0)
 
 
+@also_with_eager_tasks
 def test_a_member_names_the_partitions_of_the_others(broker):
     async def main():
         async with Client(broker.address_text) as client:

@@ -11,6 +11,7 @@ import pytest
 from server.running import free_port
 from support.broker_process import frozen
 from support.client_programs import python, read_records
+from support.eager_tasks import also_with_eager_tasks
 from support.transports import TCP
 
 import cursus
@@ -108,6 +109,7 @@ def test_send_does_not_overtake_put(client, kind):
 
 
 @pytest.mark.parametrize("buffer_bytes", [32 << 20, 50_000])
+@also_with_eager_tasks
 def test_gathered_calls_keep_their_order(served, client, buffer_bytes):
     async def main():
         async with Client(served.address) as own, Producer(own, buffer_bytes=buffer_bytes) as it:
@@ -118,6 +120,7 @@ def test_gathered_calls_keep_their_order(served, client, buffer_bytes):
     assert numbers(client) == list(range(1800))
 
 
+@also_with_eager_tasks
 def test_a_put_that_is_cancelled_after_it_got_its_place_sends_nothing(served, client):
     async def main():
         async with Client(served.address) as own, Producer(own) as producer:

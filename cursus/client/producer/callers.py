@@ -164,7 +164,7 @@ def find_caller(local: threading.local) -> Caller:
         # Valid while this task is running.
         task = asyncio.current_task(loop)
         contexts = [task, thread]
-        probe = _find_current_task
+        probe = partial(asyncio.current_task, loop)
         expected = task or True  # a callback of the loop has no task, and is looked up each time
     elif (job := _find_loop_job(local)) is not None:
         # Valid until this job ends.
@@ -182,10 +182,6 @@ def find_caller(local: threading.local) -> Caller:
     caller = _make_caller(contexts)
     local.cached_caller = probe, expected, caller
     return caller
-
-
-def _find_current_task() -> object:
-    return running_loop() and asyncio.current_task()
 
 
 def _list_job_waiters(job: Job[Any]) -> list[object]:

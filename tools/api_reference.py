@@ -20,8 +20,7 @@ MAIN_CLASSES = ("Client", "Producer", "Consumer", "Transaction", "EventStore", "
 #: Members without an underscore that only the other parts of Cursus use.
 INTERNAL = {
     "Client": "ask connect join leave unique_name",
-    "Consumer": "advance await_askers caller let_go page progress ready rejoin "
-    "require_transactional rewind",
+    "Consumer": "advance await_askers let_go progress ready rejoin require_transactional rewind",
     "Database": "__init__",
     "Delivery": "__init__",
     "Transaction": "__init__",

@@ -82,7 +82,10 @@ class Progress(NamedTuple):
 
 
 class TransactionalConsumer(Protocol):
-    """The methods of :class:`cursus.client.Consumer` that a transaction calls."""
+    """The members of :class:`cursus.client.Consumer` that a transaction uses."""
+
+    _batch_watch: BatchWatch
+    _unanswered_commits: list[Progress]
 
     def require_transactional(self) -> None:
         """Raise ``ValueError`` if the consumer commits by itself."""
@@ -159,10 +162,9 @@ class Transaction:
         self._consumer = consumer
         #: The consumer's offsets that the commit includes.
         self._progress: Progress | None = None
-        #: A program's own implementation of :class:`TransactionalConsumer` has none.
-        self._batch_watch: BatchWatch | None = getattr(consumer, "_batch_watch", None)
+        self._batch_watch = None if consumer is None else consumer._batch_watch
         #: The consumer's list of the offsets whose commit has no known outcome.
-        self._unanswered_commits: list[Progress] = getattr(consumer, "_unanswered_commits", [])
+        self._unanswered_commits = [] if consumer is None else consumer._unanswered_commits
         #: Does the program keep track of its offsets itself, with :meth:`send_offsets`?
         self._has_own_offsets = False
         self._lock = asyncio.Lock()

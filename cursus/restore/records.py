@@ -27,9 +27,9 @@ import numpy as np
 
 from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record
 from cursus.client.batches import Numbering, encode_columns
-from cursus.client.client import LazyConnection
 from cursus.client.errors import encoding_error
 from cursus.client.network import responses
+from cursus.client.network.requests import LazyConnection
 from cursus.console.terminal import format_quantity
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.event_order import MERGE_EVENTS_ADVICE

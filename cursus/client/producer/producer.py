@@ -40,7 +40,7 @@ from weakref import WeakSet
 
 from cursus.client.arguments import read_acks, read_interval, require_client
 from cursus.client.batches import Extras
-from cursus.client.client import Client, LazyConnection
+from cursus.client.client import Client
 from cursus.client.errors import (
     CursusError,
     NotFound,
@@ -56,7 +56,7 @@ from cursus.client.loop_affinity import (
 )
 from cursus.client.loop_pauses import LoopPauses
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import format_field, to_bytes
+from cursus.client.network.requests import LazyConnection, format_field, to_bytes
 from cursus.client.producer.callers import CallerResolver
 from cursus.client.producer.delivery_failures import Flush, LossTracker
 from cursus.client.producer.failover import Failover

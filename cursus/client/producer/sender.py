@@ -33,12 +33,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from cursus.client.batches import Numbering, Outgoing, encode
-from cursus.client.client import Client, LazyConnection
+from cursus.client.client import Client
 from cursus.client.errors import CursusError, NotAccepted, NotFound, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import format_field, pause_before_retry
+from cursus.client.network.requests import LazyConnection, format_field, pause_before_retry
 from cursus.client.producer.delivery_failures import (
     CallerCounters,
     Loss,

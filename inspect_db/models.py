@@ -25,7 +25,6 @@ Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 import logging
 import os
 import warnings
-import weakref
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -35,22 +34,18 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
-from inspect_db.compat import copies
-from inspect_db.compat.in_place import add_missing_columns
-from inspect_db.db.database import read_only_uri, readable_path
+from inspect_db.db.database import ReadableFile, read_only_uri
 from inspect_db.schema import (
     PACKED_TABLES,
     SchemaObject,
     column_types,
     empty_database,
-    hidden_tables,
     schema_objects,
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import end_comments, tokens_of
 from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
-from inspect_db.sql.qualified_names import redirect_to_view
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "
@@ -113,13 +108,10 @@ _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
 
 
 def _reflect_tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
-    """Describe each documented table and view, and the deprecated views that scripts may use."""
+    """Describe each documented table and view."""
     metadata = sa.MetaData()
     by_name = {}
-    # An undocumented object is either an internal table (``item.hidden``) or a deprecated view.
-    undocumented = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
-    deprecated = (item for item in undocumented if not item.hidden)
-    for item in (*schema_objects().values(), *deprecated):
+    for item in schema_objects().values():
         columns = _reflect_columns(connection, item)
         by_name[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
     return metadata, by_name
@@ -144,12 +136,11 @@ def _reflect_columns(connection: apsw.Connection, item: SchemaObject) -> list[sa
         rows = [(name, types.get(str(name)), name in key_columns) for name, _, _ in rows]
     # SQLite only guesses the types of the columns of other views.
     known_types = _TYPES if item.type == "table" or is_packed else {}
-    comments = item.columns | item.deprecated
     columns: list[sa.Column[Any]] = []
     for name, declared_type, is_key in rows:
         column_type = known_types.get(str(declared_type), AnyValue)
         references = [sa.ForeignKey(foreign_keys[str(name)])] if name in foreign_keys else []
-        comment = comments.get(str(name), item.comment)
+        comment = item.columns[str(name)]
         columns.append(
             sa.Column(
                 str(name), column_type(), *references, primary_key=bool(is_key), comment=comment
@@ -168,9 +159,9 @@ def engine(path: str | os.PathLike[str]) -> sa.Engine:
 
     Raises :class:`inspect_db.db.database.DatabaseFileError`.
     """
-    readable = readable_path(os.fspath(path), holder := copies.Holder())
+    readable = ReadableFile(os.path.abspath(path))
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
-    file = read_only_uri(readable).partition("?")[0]
+    file = read_only_uri(readable.get_path()).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}
     database_engine = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
     # SQLAlchemy would write these values in forms of its own, before we see them.
@@ -180,21 +171,19 @@ def engine(path: str | os.PathLike[str]) -> sa.Engine:
     }
     database_engine.dialect.colspecs = {**database_engine.dialect.colspecs, **overrides}
     sa.event.listen(database_engine, "before_cursor_execute", _prepare_statement, retval=True)
-    sa.event.listen(database_engine, "connect", lambda opened, _: add_missing_columns(opened))
-    if original := copies.original_of(readable):
-        _hold_copy(database_engine, original, holder)
+    if readable.is_copy:
+        _hold_copy(database_engine, readable)
     return database_engine
 
 
-def _hold_copy(database_engine: sa.Engine, original: str, holder: copies.Holder) -> None:
-    """Keep the copy of an older database until ``dispose``, and get one again if work goes on."""
+def _hold_copy(database_engine: sa.Engine, readable: ReadableFile) -> None:
+    """Keep the copy of an older database until ``dispose``, and make one again if work goes on."""
 
     def choose_file(_dialect: object, _record: object, arguments: list[str], _: object) -> None:
-        arguments[0] = read_only_uri(readable_path(original, holder))
+        arguments[0] = read_only_uri(readable.get_path())
 
     sa.event.listen(database_engine, "do_connect", choose_file)
-    sa.event.listen(database_engine, "engine_disposed", lambda _: copies.release(holder))
-    weakref.finalize(database_engine, copies.release, holder)
+    sa.event.listen(database_engine, "engine_disposed", lambda _: readable.remove_copy())
 
 
 def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
@@ -216,7 +205,7 @@ def _prepare_statement(
     becomes ``a = :1``. It may also rewrite the SQL. If it does not, the original statement runs
     with the converted values.
     """
-    sql = redirect_to_view(cursor.connection, end_comments(sql))
+    sql = end_comments(sql)
     for note in notes_on_quoted_names(cursor.connection, sql):
         logging.getLogger("inspect_db.models").warning(note)
     if is_executemany or not bound:

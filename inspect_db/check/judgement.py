@@ -39,12 +39,18 @@ from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.compat import advice
-from inspect_db.db.database import read_connection
+from inspect_db.db.database import database_version, read_connection
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.failure import Failure
+from inspect_db.migrations import SCHEMA_VERSION
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.unrecorded import OLD_VERDICT, is_unrecorded
 from inspect_db.values import from_name, from_number_or_none
+
+_NO_STEPS_NOTE = (
+    "note: the recovery steps of the release that built this database are out of date, and are "
+    "not shown. Keep the directory as it is, and run `inspect-db verdict` of this release on it."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +148,13 @@ def judge(
                 stored = read_judgement(connection)
                 if stored.holds_nothing:
                     _require_stored_log_directory(connection, stored.log_dir)
-                if stored.assessment and advice.has_outdated_steps(connection):
-                    logging.getLogger("inspect_db.judging").warning(advice.OUTDATED_STEPS_NOTE)
+                logger = logging.getLogger("inspect_db.judging")
+                if is_unrecorded(connection, "recovery steps"):
+                    logger.warning(_NO_STEPS_NOTE)
+                # If the file itself is older, its migration has just given this warning.
+                is_migrated = database_version(source.name) == SCHEMA_VERSION
+                if is_migrated and is_unrecorded(connection, "verdict"):
+                    logger.warning("warning: %s", OLD_VERDICT)
                 return stored
         if source.reports is not None:
             from inspect_db.sources.report_replay import replay
@@ -189,7 +200,7 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
     findings = tuple(_read_findings(connection))
     is_from_later_release = any(map(release.later_format, findings))
     if is_from_later_release:
-        # Earlier inspectors stored the advice to empty such a directory, so replace it.
+        # A stored finding can have the advice to empty such a directory, so replace it.
         findings = tuple(map(release.with_later_advice, findings))
     steps = connection.execute("select step, name, outcome from recovery_steps order by step")
     actions: Iterable[Any] = ()
@@ -232,7 +243,7 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
 
 
 def read_assessment(connection: SqlConnection, *, transactions: bool = False) -> Assessment | None:
-    """Read the assessment. It is ``None`` before schema 6, and for a part of a directory.
+    """Read the assessment. It is ``None`` if it was not recorded, or for a part of a directory.
 
     The incomplete transactions can be many, so they stay unknown without ``transactions``.
     """
@@ -278,8 +289,7 @@ def read_assessment(connection: SqlConnection, *, transactions: bool = False) ->
         ),
         read_steps("way_out"),
         read_incomplete_transactions(connection) if transactions else NOT_EXAMINED,
-        # In an older database, a table of this name is the user's.
-        read_steps("way_out_with_offsets") if _read_built_schema(connection) >= 14 else (),
+        read_steps("way_out_with_offsets"),
     )
 
 
@@ -317,13 +327,8 @@ def read_headline(connection: SqlConnection, verdict: str) -> tuple[str, str]:
 
 
 def _is_assessed(connection: SqlConnection) -> bool:
-    """Does the database have an assessment? It needs schema 6 and a whole log directory."""
-    return _read_built_schema(connection) >= 6 and coverage_of(connection) is None
-
-
-def _read_built_schema(connection: SqlConnection) -> int:
-    (version,) = connection.execute("select schema_version from build").fetchone()
-    return int(version)
+    """Does the database have an assessment? It needs a whole log directory."""
+    return not is_unrecorded(connection, "assessment") and coverage_of(connection) is None
 
 
 def read_release(connection: SqlConnection) -> release.Release:
@@ -336,7 +341,7 @@ def read_release(connection: SqlConnection) -> release.Release:
 
 
 def _require_stored_log_directory(connection: SqlConnection, log_dir: str) -> None:
-    """Reject a database that was not built from a log directory, as earlier releases allowed."""
+    """Reject a database whose files are not those of a log directory."""
     # For each directory, the names in it and whether each is a directory.
     tree: dict[str, dict[str, bool]] = {}
     for path, type_ in connection.execute("select path, type from files"):
@@ -353,8 +358,7 @@ def _parse_changed_files(detail: str) -> tuple[FileOutcome, ...]:
 
 
 def _read_findings(connection: SqlConnection, condition: str = "true") -> Iterator[Finding]:
-    """Findings in the order in which a broker would find them, with today's advice."""
-    (schema,) = connection.execute("select schema_version from build").fetchone()
+    """Findings in the order in which a broker would find them."""
     cursor = connection.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
@@ -381,7 +385,7 @@ def _read_findings(connection: SqlConnection, condition: str = "true") -> Iterat
             effect=effect,
             step=step,
             message=from_name(message),
-            action=advice.current_advice(code, action, schema),
+            action=action,
             position=position,
             length=length,
             lost=Lost(*map(from_number_or_none, lost_columns)) if has_loss else None,

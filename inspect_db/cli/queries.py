@@ -14,7 +14,7 @@ from cursus.console.terminal import terminal_width
 from inspect_db.cli.output import print_lines, print_message, write_json
 
 if TYPE_CHECKING:
-    from inspect_db.sql.catalogue import NamedQuery, Parameter, Table
+    from inspect_db.sql.catalogue import NamedQuery, Parameter
 
 
 def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
@@ -43,29 +43,13 @@ def command(name: str | None, as_json: bool) -> None:
 
     queries = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
-        # Scripts for an early release read ``scans``, which ``needs`` has replaced.
-        write_json([query.json() | {"scans": bool(query.needs)} for query in queries])
+        write_json([query.json() for query in queries])
     elif name is None:
         list_queries()
         sys.stdout.flush()
         print_message("`inspect-db queries NAME` describes a query and its parameters.")
     else:
         describe_query(queries[0])
-
-
-def find_query(name: str, *, machine_readable: bool = False) -> NamedQuery | Table:
-    """Return the query or table with this name. Raises :class:`QueryError`.
-
-    Some deprecated queries have the name and the rows of a table, but older columns. They remain
-    for scripts, and a person at a terminal gets the table.
-    """
-    from inspect_db.schema import schema_objects
-    from inspect_db.sql.catalogue import Table, get_query_or_table, named_queries
-
-    is_for_person = not machine_readable and terminal_width(sys.stdout) is not None
-    if is_for_person and name in schema_objects().keys() - named_queries().keys():
-        return Table(name)
-    return get_query_or_table(name, deprecated_columns=machine_readable)
 
 
 def list_queries() -> None:
@@ -85,8 +69,6 @@ def list_queries() -> None:
 
 def describe_query(query: NamedQuery) -> None:
     """Print the question, explanation and parameters of a query."""
-    # Only deprecated queries have no question.
-    about = query.question or "Deprecated. It remains for programs that use it."
     requirements = {
         "records": "It needs a database that was built with --records all.",
         "payloads": "It needs --evidence, or a database that was built with --payload-bytes.",
@@ -94,7 +76,7 @@ def describe_query(query: NamedQuery) -> None:
     needs = [requirements[need] for need in query.needs]
     explanation = [line for line in (query.how_to_read, *needs) if line]
     parameters = [_format_parameter(item) for item in query.parameters]
-    print_lines([f"{query.name}: {about}"])
+    print_lines([f"{query.name}: {query.question}"])
     for paragraph in (explanation, parameters):
         if paragraph:
             print_lines(["", *paragraph])

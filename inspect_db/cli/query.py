@@ -20,7 +20,7 @@ from inspect_db.cli.options import (
     parse_parameters,
 )
 from inspect_db.cli.output import Format, format_options, print_message, write_query_result
-from inspect_db.cli.queries import complete_query_name, find_query
+from inspect_db.cli.queries import complete_query_name
 from inspect_db.failure import Failure
 
 _OPTIONS_WITH_VALUES: Final = {"-p", "--parameter", "--attach", "--evidence", "--sql"}
@@ -125,19 +125,19 @@ def command(
     check_history_applies(history, database)
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
+    from inspect_db.sql.catalogue import get_query_or_table
     from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
-    machine_readable = form in {"json", "jsonl", "csv"}
     query: AnyQuery = sql or ""
     if name is not None:
-        query = find_query(name, machine_readable=machine_readable)
+        query = get_query_or_table(name)
     with QuerySource(database, evidence, parse_parameters(attached), history) as source:
         connection = source.connect(query)
         if form in {"json", "csv"}:
             write_query_result(run_query(connection, query, values), form)
             return
         for number, result in enumerate(run_each_statement(connection, query, values)):
-            if number and not machine_readable:
+            if number and form != "jsonl":
                 click.echo()
             count = write_query_result(result, form, name=name or "")
             if form == "table":

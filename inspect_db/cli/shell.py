@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from cursus.console.display import safe_text
-from cursus.formats.user_text import read_user_lines
+from cursus.formats import utf8
 from inspect_db.cli.options import (
     PATH,
     attach_option,
@@ -24,7 +24,7 @@ from inspect_db.cli.options import (
     parse_parameters,
 )
 from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_query_result
-from inspect_db.cli.queries import describe_query, find_query, list_queries
+from inspect_db.cli.queries import describe_query, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ class Shell:
         from inspect_db.schema import schema_objects
         from inspect_db.sql import catalogue
 
-        query = find_query(name)
+        query = catalogue.get_query_or_table(name)
         if isinstance(query, catalogue.Table):
             parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
         else:
@@ -268,10 +268,13 @@ def _read_piped_lines() -> Iterator[str]:
     if not hasattr(sys.stdin, "buffer"):  # a calling program has replaced stdin with text
         yield from (line.rstrip("\n") for line in sys.stdin)
         return
-    try:
-        yield from read_user_lines(sys.stdin.buffer, keep_bare_cr=True)
-    except ValueError as error:
-        raise Failure(f"standard input: {error}") from None
+    lines = (line for piece in sys.stdin.buffer for line in piece.splitlines(keepends=True))
+    for number, line in enumerate(lines, 1):
+        try:
+            # A CR alone ends a line too, but it stays, because it can be a part of a literal.
+            yield utf8.decode(line).removesuffix("\r\n").removesuffix("\n")
+        except ValueError as error:
+            raise Failure(f"standard input: line {number}: {error}") from None
 
 
 def _read_terminal_lines(shell: Shell) -> Iterator[str]:

@@ -18,9 +18,9 @@ from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.jobs import EvidenceConnection, Signature, signature
 from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.db import database as database_files
-from inspect_db.db.database import READABLE_VERSIONS
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused
 from inspect_db.failure import Failure
+from inspect_db.migrations import READABLE_VERSIONS
 from inspect_db.sql import functions
 from inspect_db.sql.catalogue import QueryError, parse_integer_parameter, parse_time_parameter
 from inspect_db.values import SqlValue
@@ -79,6 +79,13 @@ def list_ours(datasette: Any) -> Iterator[tuple[str, Any]]:
     for name, database in datasette.databases.items():
         if database_version(database.path) in READABLE_VERSIONS:
             yield name, database
+
+
+def remove_copies(datasette: Any) -> None:
+    """Remove the temporary copies through which older databases are read."""
+    for database in datasette.databases.values():
+        if isinstance(database, EvidenceDatabase):
+            database.file.remove_copy()
 
 
 def reopen_ours(datasette: Any) -> None:

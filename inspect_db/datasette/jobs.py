@@ -32,13 +32,13 @@ def signature(path: str) -> Signature | None:
 class EvidenceConnection(sqlite3.Connection):
     """A connection that knows which file it has opened, and can report the tables that it reads.
 
-    ``refusal`` is the error message of an SQL function that failed. ``conversion_error`` says why
+    ``refusal`` is the error message of an SQL function that failed. ``migration_error`` says why
     an older database still has its own schema.
     """
 
     file_signature: Signature | None = None
     refusal: str | None = None
-    conversion_error: str | None = None
+    migration_error: str | None = None
     _authorizer: Callable[..., int] | None = None
 
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
@@ -99,8 +99,8 @@ class Job:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
         except Exception as error:
             connection.refusal = connection.refusal or missing_evidence_message(error)
-            if connection.conversion_error and "no such " in str(error):
-                connection.refusal = f"{error}. The likely cause: {connection.conversion_error}"
+            if connection.migration_error and "no such " in str(error):
+                connection.refusal = f"{error}. The likely cause: {connection.migration_error}"
             if connection.refusal is None:
                 raise
         finally:

@@ -22,7 +22,7 @@ from cursus.host.system import UNIX
 from cursus.replay.partial import REPORTS
 from inspect_db import sources
 from inspect_db.bootstrap.steps import quote
-from inspect_db.db.database import open_database, read_connection, read_source_path
+from inspect_db.db.database import connect_as_stored, read_source_path, require_readable_version
 from inspect_db.db.record_reader import open_directory
 from inspect_db.extras import require_module
 from inspect_db.failure import Failure
@@ -37,7 +37,7 @@ EVIDENCE: Final = "CURSUS_EVIDENCE"
 
 def check(database: str, evidence: str | None) -> None:
     """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
-    open_database(database).close()
+    require_readable_version(database)
     if evidence is not None:
         open_directory(sources.open_cached_source(evidence).require_files(), walk=False).close()
 
@@ -92,7 +92,7 @@ def evidence_option(database: str) -> str | None:
     log_dir = read_source_path(database) if UNIX else None
     if log_dir is None or not (os.path.isdir(log_dir) or sources.find_enclosing_archive(log_dir)):
         return None
-    with read_connection(database) as connection:
+    with closing(connect_as_stored(database)) as connection:
         # A database that was built from the JSON output of `cursus-storage` has no files to read.
         of_reports = connection.execute(
             "select 1 from findings where code = ?", (REPORTS,)
@@ -117,7 +117,7 @@ def instance(
     """
     require_module("datasette")
     application = importlib.import_module("datasette.app")
-    from inspect_db.datasette.databases import PLUGIN
+    from inspect_db.datasette.databases import PLUGIN, list_ours, reopen_ours
 
     config: dict[str, Any] = {}
     if evidence is not None:
@@ -131,7 +131,7 @@ def instance(
         name, other = (Path(file).stem for file in files)
         config["compare_with"] = f"{other}_2" if other == name else other
         metadata = {"databases": {name: {"plugins": {PLUGIN: config}}}}
-    return application.Datasette(
+    datasette = application.Datasette(
         files=files,
         metadata={"title": "Cursus storage", **metadata},
         settings={
@@ -142,6 +142,11 @@ def instance(
             "allow_download": False,
         },
     )
+    # Migrate older databases now, so that a failure ends the command, and no page waits.
+    reopen_ours(datasette)
+    for _, item in list_ours(datasette):
+        item.file.get_path()
+    return datasette
 
 
 def overview_path(datasette: Any) -> str:

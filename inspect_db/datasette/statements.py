@@ -20,10 +20,10 @@ from inspect_db.datasette.request_state import (
     RequestState,
     memory_budget,
 )
+from inspect_db.db.database import ReadableFile
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.parameters import AdaptedStatement
-from inspect_db.sql.qualified_names import redirect_to_view
 from inspect_db.sql.search import SearchResult
 
 #: What a number, and each row, counts towards the memory limits in a long download.
@@ -131,7 +131,7 @@ def run_statement(
     request = options.request
     # Close the cursor here. Otherwise, the garbage collector could close it in another thread,
     # and that thread would have to wait for the next query of this connection.
-    with closing(connection.execute(redirect_to_view(connection, statement.sql), values)) as cursor:
+    with closing(connection.execute(statement.sql, values)) as cursor:
         rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
         if request is not None and request.csv and not request.query:
             rows = list(map(_as_text, rows))
@@ -154,7 +154,7 @@ def _convert_search_result(
 class ClientQuery:
     """A statement whose SQL or parameters can come from the client."""
 
-    database_path: str
+    file: ReadableFile
     sql: str
     params: Any
     request: RequestState
@@ -194,5 +194,5 @@ class ClientQuery:
             self.pending.notes[:0] = notes_on_quoted_names(connection, self.sql)
         # Reject SQL that uses a column for which the build had no data.
         if options.is_main_query and is_client_sql:
-            queries.require_available_columns(connection, self.database_path, self.sql)
+            queries.require_available_columns(connection, self.file, self.sql)
         return results

@@ -7,10 +7,9 @@ tables, which plugins fill at startup.
 from typing import Any
 
 from inspect_db.datasette import databases, metadata, permissions
-from inspect_db.datasette.request_state import current_request
-from inspect_db.datasette.urls import PageUrls, query_name
+from inspect_db.datasette.urls import PageUrls
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.sql.catalogue import NamedQuery, deprecated_queries, named_queries
+from inspect_db.schema.unrecorded import read_unrecorded
 
 
 def stores_metadata(datasette: Any) -> bool:
@@ -22,34 +21,15 @@ async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
     """The named queries in the form that Datasette 0.65 expects."""
     with permissions.checking_as(None):  # Datasette also calls this for pages without a query
         build = await datasette.get_database(database).execute(
-            "select records, payload_bytes, schema_version from build"
+            "select records, payload_bytes from build"
         )
         coverage = await datasette.get_database(database).execute_fn(coverage_of)
-    records, payload_bytes, version = build.first()
+        unrecorded = await datasette.get_database(database).execute_fn(read_unrecorded)
+    records, payload_bytes = build.first()
     if databases.evidence_of(datasette, database):
         # With a log directory, offer the queries that need payloads even if none are stored.
         payload_bytes = payload_bytes or 1  # a search then reads the files
-    deprecated = _list_deprecated_queries(datasette)
-    return metadata.canned_queries(
-        records, payload_bytes, version=version, more=deprecated, coverage=coverage
-    )
-
-
-def _list_deprecated_queries(datasette: Any) -> list[NamedQuery]:
-    """The deprecated queries to offer.
-
-    Datasette lists every query that it is given. So Datasette 0.65 gets a deprecated query only
-    during a request for it, and deprecated columns only for JSON and CSV.
-    """
-    if stores_metadata(datasette):
-        return list(deprecated_queries().values())
-    request = current_request()
-    return [
-        query
-        for name, query in deprecated_queries().items()
-        if request is not None and request.table == query_name(name)
-        if request.export or name not in named_queries()
-    ]
+    return metadata.canned_queries(records, payload_bytes, unrecorded, coverage)
 
 
 async def store_metadata(datasette: Any, urls: PageUrls, database: str) -> None:

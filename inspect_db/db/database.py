@@ -2,13 +2,16 @@
 
 A database is an ordinary SQLite file with our application ID and a schema version. A database of
 an earlier release may be all that is left of a log directory, so it is never changed. It is read
-through temporary views, or a temporary copy, with the current schema (:mod:`inspect_db.compat`).
+through a temporary copy that has the current schema (:mod:`inspect_db.migrations`).
 """
 
 import logging
 import os
+import tempfile
+import threading
+import weakref
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Final
 from urllib.parse import quote
 
@@ -18,27 +21,20 @@ from cursus import layout
 from cursus.console import shell
 from cursus.console.display import safe_text
 from cursus.evidence.fs.files import read_head
-from inspect_db.compat import copies
-from inspect_db.compat.convert import convert
-from inspect_db.compat.in_place import add_missing_columns, can_read_in_place
+from cursus.host.system import UNIX
 from inspect_db.failure import Failure
-from inspect_db.schema import empty_database
+from inspect_db.migrations import READABLE_VERSIONS, SCHEMA_VERSION
 from inspect_db.sources import find_enclosing_archive
+from inspect_db.sources.extract import private_folder
 from inspect_db.values import from_name
 
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
-#: ``pragma user_version``: the version of the whole schema.
-SCHEMA_VERSION: Final = 14
-#: The schema versions of all releases.
-READABLE_VERSIONS: Final = (2, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, SCHEMA_VERSION)
 NO_TEMPORARY_SPACE: Final = (
     "no space left for temporary files; set TMPDIR to a directory with more space"
 )
-_SCHEMA_2_NOTE: Final = (
-    "note: %s has schema 2. The release that built it made fewer checks, so its verdict may miss "
-    "problems. A current verdict and record metadata need a new build."
-)
+#: From this size on, the copy of an older database takes long enough to suggest ``migrate``.
+LARGE_BYTES: Final = 32 << 20
 _MAGIC: Final = b"SQLite format 3\0"
 _READ_ONLY: Final = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
 
@@ -70,92 +66,143 @@ def is_database_file(path: str) -> bool:
     return database_version(path) is not None
 
 
-class _Reader(apsw.Connection):
-    """A read-only connection that keeps the copy of an older database until it is closed."""
+class ReadableFile:
+    """The file that has the content of a database in the current schema.
 
-    def __init__(self, path: str, in_place: bool) -> None:
-        readable = readable_path(path, self, in_place=in_place)
-        super().__init__(read_only_uri(readable), flags=_READ_ONLY)
-        is_current = readable == path and self.pragma("user_version") == SCHEMA_VERSION
-        self.older_file = None if is_current else os.path.realpath(path)
-        add_missing_columns(self)
+    For an older database, that is a copy in a private temporary directory. The copy lasts until
+    :meth:`remove_copy`, until this object is collected, or until the program ends.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._name = path
+        self._lock = threading.Lock()
+        self._copy_path = ""
+        #: Identifies the content that was copied, which a user may replace.
+        self._stamp: tuple[int, ...] | None = None
+        self._cleanup = ExitStack()
+        weakref.finalize(self, self._cleanup.close)
+
+    @property
+    def is_copy(self) -> bool:
+        """Has :meth:`get_path` made a copy that still exists?"""
+        return self._stamp is not None
+
+    def get_path(self) -> str:
+        """Return the path, and first make a copy if needed. Raises :class:`DatabaseFileError`."""
+        with self._lock:
+            if require_readable_version(self._name) == SCHEMA_VERSION:
+                self.remove_copy()
+                return self._name
+            status = os.stat(self._name)
+            # On Windows, ``st_ctime_ns`` is the time of creation.
+            stamp = (status.st_ino, status.st_size, status.st_ctime_ns, status.st_mtime_ns)
+            # A forked child shares the copy of its parent, until the parent removes it.
+            if stamp != self._stamp or not os.path.exists(self._copy_path):
+                self.remove_copy()
+                self._copy_path = self._cleanup.enter_context(_make_temporary_copy(self._name))
+                self._stamp = stamp
+            return self._copy_path
+
+    def remove_copy(self) -> None:
+        """Remove the copy, if there is one."""
+        self._stamp = None
+        self._cleanup.close()
+
+
+@contextmanager
+def _make_temporary_copy(path: str) -> Iterator[str]:
+    """Yield the path of a migrated copy. Raises :class:`DatabaseFileError`."""
+    logger = logging.getLogger("inspect_db.database")
+    if UNIX and os.path.getsize(path) >= LARGE_BYTES:  # the command needs Unix
+        new_path = "-migrated".join(os.path.splitext(path))
+        logger.warning(
+            "note: an earlier release built %s, so it is copied and migrated whenever it is "
+            "opened. To do that only once: inspect-db migrate %s -o %s",
+            *map(safe_text, (path, shell.quote(path), shell.quote(new_path))),
+        )
+    with ExitStack() as stack:
+        try:
+            # Only the first kind is also removed after a kill, but it needs Unix.
+            folder = private_folder() if UNIX else tempfile.TemporaryDirectory()
+            copy_path = os.path.join(stack.enter_context(folder), "migrated.db")
+            warnings = write_migrated_copy(path, copy_path)
+        except apsw.FullError:
+            raise _explain_failed_migration(path, NO_TEMPORARY_SPACE) from None
+        except (apsw.IOError, OSError) as error:  # such as a quota, or a read-only file system
+            reason = f"{error}; TMPDIR must be a directory with space for twice the database"
+            raise _explain_failed_migration(path, reason) from None
+        for warning in warnings:
+            logger.warning("warning: %s: %s", safe_text(path), safe_text(warning))
+        yield copy_path
+
+
+def write_migrated_copy(path: str, copy_path: str) -> list[str]:
+    """Write an older database to a new, private file in the current schema. Return warnings.
+
+    Raises :class:`DatabaseFileError` for a problem of the database. If the file cannot be written,
+    it raises ``OSError``, ``apsw.FullError`` or ``apsw.IOError``.
+    """
+    from inspect_db.migrations.chain import write_migrated
+
+    os.close(os.open(copy_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    try:
+        with closing(connect_as_stored(path)) as original:
+            return write_migrated(original, copy_path)
+    except apsw.FullError, apsw.IOError:
+        raise
+    # Values of the wrong kind occur if another program has changed the database.
+    except (apsw.Error, ValueError, TypeError, AttributeError, OverflowError) as error:
+        raise _explain_failed_migration(path, str(error)) from None
+
+
+def _explain_failed_migration(path: str, reason: str) -> DatabaseFileError:
+    return DatabaseFileError(
+        f"an earlier release built {path}, and migrating a copy of it failed ({reason}); "
+        "the file is unchanged"
+    )
+
+
+class _Reader(apsw.Connection):
+    """A read-only connection that keeps the copies of older databases until it is closed."""
+
+    def __init__(self, path: str) -> None:
+        file = ReadableFile(path)
+        super().__init__(read_only_uri(file.get_path()), flags=_READ_ONLY)
+        #: The file of each schema.
+        self.files = {"main": file}
         self.execute("pragma query_only = 1")
 
     def close(self, force: bool = False) -> None:
         try:
             super().close(force)
         finally:
-            copies.release(self)
+            for file in self.files.values():
+                file.remove_copy()
 
 
-def open_database(path: str, *, in_place: bool = True) -> apsw.Connection:
+def open_database(path: str) -> apsw.Connection:
     """Open a database of any release read-only. Raises :class:`DatabaseFileError`."""
     try:
-        try:
-            return _Reader(path, in_place)
-        except apsw.CantOpenError:  # the parent of a forked process has just removed their copy
-            return _Reader(path, in_place)
+        return _Reader(path)
     except apsw.Error as error:
         raise DatabaseFileError(f"{path} cannot be read ({error})") from None
 
 
-def readable_path(path: str, holder: object, *, in_place: bool = True) -> str:
-    """The file that has the content of a database in the current schema.
+def attach_database(connection: apsw.Connection, schema: str, path: str) -> None:
+    """Attach a database of any release to a result of :func:`open_database`, or replace one.
 
-    This is ``path`` itself, or a temporary copy. The copy exists until ``holder`` is collected or
-    passed to :func:`copies.release`. Raises :class:`DatabaseFileError`.
-
-    The caller must pass each of its connections to :func:`add_missing_columns`. ``in_place`` is
-    false if they have other databases too, which makes a copy of schema 10 necessary.
+    Raises :class:`DatabaseFileError` and ``apsw.Error``.
     """
-    version = _require_readable_version(path)
-    if version == SCHEMA_VERSION or can_read_in_place(version, alone=in_place):
-        return path
-    try:
-        return copies.get_or_create_copy(path, _write_converted, holder)
-    except apsw.FullError:
-        reason = NO_TEMPORARY_SPACE
-    except (apsw.IOError, OSError) as error:  # such as a quota, or a read-only file system
-        reason = f"{error}; TMPDIR must be a directory with space for twice the database"
-    # Values of the wrong kind occur if another program has changed the database.
-    except (apsw.Error, ValueError, TypeError, AttributeError, OverflowError) as error:
-        reason = str(error)
-    raise DatabaseFileError(
-        f"{path} has schema version {version}, and converting a temporary copy of it failed "
-        f"({reason}); the file is unchanged"
-    )
+    assert isinstance(connection, _Reader)
+    file = ReadableFile(path)
+    uri = read_only_uri(file.get_path())
+    if schema in connection.db_names():
+        connection.execute(f'detach "{schema}"')
+    connection.execute(f'attach ? as "{schema}"', (uri,))
+    connection.files[schema] = file  # the file that it replaces is collected
 
 
-def _write_converted(path: str, target: str) -> None:
-    with closing(_connect(path)) as original, closing(apsw.Connection(target)) as copy:
-        copy.pragma("journal_mode", "off")
-        copy.pragma("synchronous", "off")
-        with copy.backup("main", original, "main") as backup:
-            backup.step()
-        copy.pragma("journal_mode", "off")  # the original may have brought a write-ahead log
-        # The handler lets Python react to Ctrl-C during a long statement.
-        copy.set_progress_handler(lambda: False, 100_000)
-        with empty_database() as current:
-            convert(copy, current)
-        copy.pragma("user_version", SCHEMA_VERSION)
-        if original.pragma("user_version") == 2:
-            logging.getLogger("inspect_db.database").warning(
-                _SCHEMA_2_NOTE, safe_text(os.path.basename(path))
-            )
-
-
-@contextmanager
-def connect_as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
-    """Yield a connection to the database as it is on disk, in its own schema."""
-    original = connection.older_file if isinstance(connection, _Reader) else None
-    if original is None:
-        yield connection
-    else:
-        with closing(_connect(original)) as stored:
-            yield stored
-
-
-def _require_readable_version(path: str) -> int:
+def require_readable_version(path: str) -> int:
     """Return the schema version. Raises :class:`DatabaseFileError` if it is not readable."""
     if not os.path.exists(path):
         raise DatabaseFileError(f"{path}: no such file")
@@ -168,7 +215,7 @@ def _require_readable_version(path: str) -> int:
         hint = "; that command makes one of an archive" if find_enclosing_archive(path) else ""
         raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`{hint}")
     try:
-        with closing(_connect(path)) as connection:
+        with closing(connect_as_stored(path)) as connection:
             version = int(connection.pragma("user_version"))
     except apsw.BusyError:
         raise DatabaseFileError(
@@ -198,7 +245,8 @@ def read_only_uri(path: str) -> str:
     return f"file:{quote(os.fsencode(layout.to_absolute_path(path)))}?mode=ro"
 
 
-def _connect(path: str) -> apsw.Connection:
+def connect_as_stored(path: str) -> apsw.Connection:
+    """Open a database read-only, in the schema that it has on disk. Raises ``apsw.Error``."""
     connection = apsw.Connection(read_only_uri(path), flags=_READ_ONLY)
     connection.execute("pragma query_only = 1")
     return connection
@@ -209,7 +257,7 @@ def read_source_path(path: str) -> str | None:
     if not is_database_file(path):
         return None
     try:
-        with closing(_connect(path)) as connection:
+        with closing(connect_as_stored(path)) as connection:
             row = connection.execute("select log_dir from build").fetchone()
     except apsw.Error:
         return None
@@ -218,9 +266,9 @@ def read_source_path(path: str) -> str | None:
 
 
 @contextmanager
-def read_connection(path: str, *, in_place: bool = True) -> Iterator[apsw.Connection]:
+def read_connection(path: str) -> Iterator[apsw.Connection]:
     """Open a database for reading. SQLite errors are raised as :class:`Failure`."""
-    with closing(open_database(path, in_place=in_place)) as connection:
+    with closing(open_database(path)) as connection:
         try:
             yield connection
         except apsw.Error as error:

@@ -34,7 +34,7 @@ from inspect_db.values import from_name, from_number
 
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
-_NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
+_METADATA_COLUMNS: Final = {"metadata", "control_key", "control_value"}
 #: Payloads are read from a segment in pieces of this size.
 _READ_BYTES: Final = 4 << 20
 
@@ -283,20 +283,20 @@ def _fingerprint_rows(
 ) -> None:
     """Add the fingerprints of a segment's records to ``into``, from the database.
 
-    A database stores only the start of a long payload, and one of schema 2 lacks some fields. Only
+    A database stores only the start of a long payload, and a migrated one can lack metadata. Only
     what both databases have is hashed. Such a fingerprint is marked as partial, because a match
     does not prove that the records are equal.
     """
-    has_schema_2 = any(each.schema_version == 2 for each in pair.sides)
+    lacks_metadata = any("record metadata" in each.unrecorded for each in pair.sides)
     excluded = {"payload", *_LOCATION_COLUMNS, *SLOT_COLUMNS}
-    excluded.update(_NOT_IN_SCHEMA_2 if has_schema_2 else ())
+    excluded.update(_METADATA_COLUMNS if lacks_metadata else ())
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
     payload = "payload"
     if reader and side is pair.a:
         payload = "read_payload(position, length)"
         read_payload = _create_payload_reader(side, reader, segment.file_id)
         side.database.create_scalar_function("read_payload", read_payload, 2)
-    # ?1 is the payload length that both sides have, and ?2 is true if one has schema 2.
+    # ?1 is the payload length that both sides have, and ?2 is true if one lacks the metadata.
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.query(
         "select record_offset, payload_bytes > ?1 or ?2, "
@@ -305,7 +305,7 @@ def _fingerprint_rows(
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
         "from records where file_id = ?3 and record_offset is not null order by position",
         pair.b.payload_bytes if reader else min(each.payload_bytes for each in pair.sides),
-        has_schema_2,
+        lacks_metadata,
         segment.file_id,
     )
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"

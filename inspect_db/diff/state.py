@@ -218,8 +218,8 @@ def _compare_topics(pair: Pair) -> Iterator[Change]:
     columns = _TOPIC_COLUMNS if has_settings else ""
     digest_sql = f"select content from files where path = '{layout.MANIFEST}'"
     if has_settings and list(pair.a.query(digest_sql)) != list(pair.b.query(digest_sql)):
-        # Access lists are stored since schema 9. They can differ only if the manifests do.
-        if older := [side.label for side in pair.sides if side.schema_version < 9]:
+        # A migrated database can lack the access lists. They can differ only if the manifests do.
+        if older := [side.label for side in pair.sides if "topic settings" in side.unrecorded]:
             pair.note_not_compared(
                 f"the access lists of topics: an earlier release built {older[0]}"
             )
@@ -297,8 +297,7 @@ def _compare_verdicts(pair: Pair) -> Iterator[Change]:
 
 
 def _compare_findings(pair: Pair) -> Iterator[Change]:
-    # The schemas after 10 have added no check.
-    if min(pair.a.schema_version, 10) != min(pair.b.schema_version, 10):
+    if pair.a.unrecorded.get("checks") != pair.b.unrecorded.get("checks"):
         pair.note_not_compared("findings: different releases made them, with different checks")
         return
     if not pair.both_complete and pair.a.topic != pair.b.topic:

@@ -97,7 +97,7 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
 def _create_view(connection: duckdb.DuckDBPyConnection, folder: str, table: str) -> None:
     """Create a view of the files of all brokers, which has every column of this release.
 
-    An earlier release exported fewer columns. DuckDB fills in null only for those that at least one
+    An export can lack columns. DuckDB fills in null only for those that at least one
     file has, so without the others, a query would depend on which brokers are in the directory.
     """
     files = connection.read_parquet(
@@ -216,7 +216,7 @@ def _report_lost_files(
 def _report_missing_columns(
     connection: duckdb.DuckDBPyConnection, folder: str, tables: list[str], used_names: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each table in which older exports lack one of the columns ``used_names``.
+    """Yield a note for each table in which some exports lack one of the columns ``used_names``.
 
     A view returns null for such a column, although null has a meaning of its own.
     """
@@ -234,13 +234,18 @@ def _report_missing_columns(
         ).fetchall()
         wanted = used_names.intersection(connection.view(table).columns)
         missing_by_broker = {brokers.get(file, file): wanted - {*names} for file, names in present}
-        if outdated := sorted(broker for broker, columns in missing_by_broker.items() if columns):
-            columns = sorted(set().union(*missing_by_broker.values()))
-            yield (
-                f"the table {table} has null in {', '.join(columns)} for "
-                f"{format_quantity(len(outdated), 'broker')} that an earlier release exported "
-                f"({_list_first_names(outdated)}); repeat the export"
-            )
+        missing = set().union(*missing_by_broker.values())
+        deleted = missing - list_column_types().get(table, {}).keys()
+        for columns, cause, advice in (
+            (missing - deleted, "an earlier release exported", "repeat the export"),
+            (deleted, "a release without it exported", "this release has no such column"),
+        ):
+            if affected := sorted(it for it, lacks in missing_by_broker.items() if lacks & columns):
+                yield (
+                    f"the table {table} has null in {', '.join(sorted(columns))} for "
+                    f"{format_quantity(len(affected), 'broker')} that {cause} "
+                    f"({_list_first_names(affected)}); {advice}"
+                )
 
 
 def _report_untimed(connection: duckdb.DuckDBPyConnection, topic: object) -> Iterator[str]:

@@ -3,41 +3,30 @@
 :func:`build` is the entry point of every build. It checks the destination, and leaves the content
 to :mod:`inspect_db.load.pipeline`, and the renaming to :mod:`inspect_db.load.publish`.
 
-The new file is in the same directory as the old one and has the name ``.NAME.building-PID-RANDOM``.
-Worker processes write their shards to the same directory (``….shard-WORKER-NUMBER``). The old
-database is not changed until the new file replaces it. If a build fails, it removes its unfinished
-files. If it is killed, the next build removes them.
+The old database is not changed until the new file replaces it.
 """
 
 import os
-import re
-import secrets
-import shutil
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
-from typing import Final, NoReturn
-
-import apsw
 
 from cursus.evidence.confirm import CheckAttempts, retry_until_confirmed
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import freeze_backups
 from inspect_db import sources
-from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_source_path
+from inspect_db.db.database import is_database_file, read_source_path
 from inspect_db.failure import Failure
 from inspect_db.load.backup_history.backups import Backup, list_backups
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
 from inspect_db.load.pipeline import fill_database
 from inspect_db.load.publish import publish_database
+from inspect_db.load.unfinished import check_target_path, remove_unfinished, unfinished_database
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
-
-#: A file system counts as full if it has no more than this number of free bytes.
-_FULL_DISK_BYTES: Final = 1 << 20
 
 
 def build(
@@ -53,7 +42,7 @@ def build(
     remain.
     """
     target = os.path.abspath(destination)
-    _check_target_path(target)
+    check_target_path(target)
     with ExitStack() as stack:
         try:
             source = stack.enter_context(sources.open_source(log_dir))
@@ -81,13 +70,10 @@ def _build(
     backups: Sequence[Backup],
 ) -> BuildResult:
     """Fill a temporary file and rename it. A running broker can make several attempts necessary."""
-    directory, base = os.path.split(target)
-    temp_path = os.path.join(directory, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
-    try:
-        _remove_abandoned(target)
+    with unfinished_database(target) as temp_path:
 
         def attempt(check_attempts: CheckAttempts) -> BuildResult:
-            _remove_unfinished(temp_path)
+            remove_unfinished(temp_path)
             # The source is JSON output of ``cursus-storage``, and not the files of a broker.
             if source.reports is not None:
                 return fill_from_reports(source.reports, source.name, target, temp_path, options)
@@ -95,20 +81,14 @@ def _build(
                 source.location, target, temp_path, options, progress, check_attempts, backups
             )
 
-        result = retry_until_confirmed(attempt)
+        try:
+            result = retry_until_confirmed(attempt)
+        except LogDirectoryError as error:
+            raise BuildError.of(error) from None
         if source.kind != "directory":
             _restrict_to_coverage(temp_path)
             result = replace(result, bytes=os.path.getsize(temp_path))
-        result = publish_database(temp_path, result, options)
-    except apsw.Error as error:
-        _raise_write_error(target, error)
-    except LogDirectoryError as error:
-        raise BuildError.of(error) from None
-    except OSError as error:
-        raise BuildError(f"{target}: {error.strerror or error}") from None
-    finally:
-        _remove_unfinished(temp_path)
-    return result
+        return publish_database(temp_path, result, options)
 
 
 def _restrict_to_coverage(temp_path: str) -> None:
@@ -121,19 +101,6 @@ def _restrict_to_coverage(temp_path: str) -> None:
         coverage = coverage_of(connection)
         assert coverage is not None
         restrict(connection, coverage)
-
-
-def _raise_write_error(target: str, error: apsw.Error) -> NoReturn:
-    """Raise the :class:`BuildError` that explains an error of SQLite."""
-    if isinstance(error, apsw.FullError):
-        # The unfinished database still exists. If this database filled the disk, the disk is still
-        # full.
-        if shutil.disk_usage(os.path.dirname(target)).free > _FULL_DISK_BYTES:
-            raise BuildError(NO_TEMPORARY_SPACE) from None
-        raise BuildError(f"{target}: no space left for the database") from None
-    if isinstance(error, (apsw.CantOpenError, apsw.ReadOnlyError, apsw.PermissionsError)):
-        raise BuildError(f"{target}: the database cannot be written there") from None
-    raise BuildError(f"{target}: the database cannot be written ({error})") from None
 
 
 def _check_outside_source(source: sources.Source, target: str) -> None:
@@ -162,16 +129,6 @@ def _check_history(source: sources.Source, backups: Sequence[Backup], target: st
             )
 
 
-def _check_target_path(target: str) -> None:
-    directory = os.path.dirname(target)
-    if not os.path.isdir(directory):
-        raise BuildError(f"{directory}: no such directory")
-    try:
-        target.encode()
-    except UnicodeEncodeError:
-        raise BuildError(f"{target}: SQLite needs a path in UTF-8; pass another path") from None
-
-
 def _check_replaceable(target: str) -> None:
     if os.path.isdir(target):
         raise BuildError(f"{target} is a directory; pass the path of a file")
@@ -196,35 +153,3 @@ def _check_origin(log_dir: str, target: str) -> None:
             f"{target} is a database of {origin}, not of {os.path.abspath(log_dir)}; "
             "pass another path, or replace it with `inspect-db build --force`"
         )
-
-
-def _remove_unfinished(path: str) -> None:
-    """Remove an unfinished database, its shards, and an unfinished copy of the old one."""
-    directory, base = os.path.split(path)
-    with suppress(OSError):
-        for name in os.listdir(directory):
-            if name.startswith((f"{base}.shard-", f"{base}.old")):
-                os.unlink(os.path.join(directory, name))
-    for suffix in ("", "-journal", "-wal", "-shm"):
-        with suppress(OSError):  # the caller already reports an earlier error
-            os.unlink(path + suffix)
-
-
-def _remove_abandoned(target: str) -> None:
-    """Remove the unfinished files of builds whose process no longer exists."""
-    directory, base = os.path.split(target)
-    pattern = re.compile(
-        rf"(\.{re.escape(base)}\.building-([0-9]+)-[0-9a-f]+)"
-        r"(?:-journal|\.shard-[0-9-]+|\.old[a-z-]*)?"
-    )
-    for name in os.listdir(directory):
-        match = pattern.fullmatch(name)
-        if match is None:
-            continue
-        try:
-            # Group 2 is the process ID. Signal 0 only tests whether the process exists.
-            os.kill(int(match[2]), 0)
-        except ProcessLookupError:
-            _remove_unfinished(os.path.join(directory, match[1]))
-        except OSError, OverflowError:
-            continue

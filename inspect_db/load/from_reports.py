@@ -70,8 +70,6 @@ def fill_from_reports(
         load_build(
             writer, stored_options, judgement, reports.inventory, inventory_error, changed_count=0
         )
-        # Fill the deprecated columns, and then the totals that are computed from other tables.
-        connection.execute(read_sql_script("compat", "columns.sql"))
         connection.execute(read_sql_script("load", "totals.sql"))
         connection.execute("commit")
     return BuildResult(

@@ -23,7 +23,7 @@ search (group_name, topic, epoch, partition, committed_offset, unread, latest, h
     select group_name, topic, epoch, partition, committed_offset, unread, revision, revision,
         iif(typeof(revision) = 'integer' and group_name not in irregular, revision, 0)
     from committed_offsets
-    -- An older database that was built without records has not counted the unread ones.
+    -- A migrated database that was built without records has not counted the unread ones.
     where revision > 1 and coalesce(unread > 0, log_end > committed_offset)
     union all
     select group_name, topic, epoch, partition, committed_offset, unread, latest,
@@ -34,7 +34,7 @@ search (group_name, topic, epoch, partition, committed_offset, unread, latest, h
             )
             from snapshots as s
             where (s.group_name, s.topic, s.epoch) = (c.group_name, c.topic, c.epoch)
-              and s.revision >= high - width / 2 and @is_confirmed(s.state)
+              and s.revision >= high - width / 2 and @is_in_history(s.state)
             order by s.revision
         )),
         width - width / 2
@@ -46,7 +46,7 @@ moves as materialized (
     select *, coalesce((
         select s.revision from snapshots as s
         where (s.group_name, s.topic, s.epoch) = (c.group_name, c.topic, c.epoch)
-          and s.revision < high and @is_confirmed(s.state)
+          and s.revision < high and @is_in_history(s.state)
           and c.committed_offset is not (
               select committed_offset from snapshot_offsets as o
               where (o.file_id, o.position, o.partition) = (s.file_id, s.position, c.partition)
@@ -60,7 +60,7 @@ stalls as materialized (
     select *, coalesce((
         select s.revision from snapshots as s
         where (s.group_name, s.topic, s.epoch) = (c.group_name, c.topic, c.epoch)
-          and s.revision > before and s.revision <= latest and @is_confirmed(s.state)
+          and s.revision > before and s.revision <= latest and @is_in_history(s.state)
         order by s.revision
     ), latest) as since
     from moves as c
@@ -69,7 +69,7 @@ stalls as materialized (
 select group_name, topic, partition, unread, (
         select min(s.committed_at) from snapshots as s
         where (s.group_name, s.topic, s.epoch, s.revision) = (c.group_name, c.topic, c.epoch, since)
-          and @is_confirmed(s.state)
+          and @is_in_history(s.state)
     ), since, @minus(latest, since), @minus(since, before) > 1
 from stalls as c;
 

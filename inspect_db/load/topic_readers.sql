@@ -12,9 +12,9 @@ from (
         select topic, group_name, iif(type = 'group_tombstone', epoch - 1, epoch) as epoch,
             written_at as at
         from lifecycle_records
-        where @is_confirmed(state)
+        where @is_in_history(state)
         union all
-        select topic, group_name, epoch, first_committed_at from snapshot_runs where not unconfirmed
+        select topic, group_name, epoch, first_committed_at from snapshot_runs
     )
     where at is not null and topic in (select topic from offset_losses)
     group by topic, group_name, epoch

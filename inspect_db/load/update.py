@@ -17,7 +17,7 @@ Most other tables are emptied. :mod:`inspect_db.load.pipeline` fills them again 
 and new, so an update has the same result as a full build. There are two exceptions. The tables of
 incidents and recovery steps (``ASSESSED``) stay until their loader finds that their inputs have
 changed. In the tables with a row for each transaction, only the rows that may have changed are
-written again (``OutdatedRows``).
+written again (``LowestEpochs``).
 
 Source: docs/design.md, principle 9.
 """
@@ -44,7 +44,6 @@ from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
 from inspect_db.db.database import (
-    SCHEMA_VERSION,
     DatabaseFileError,
     database_version,
     open_database,
@@ -52,12 +51,13 @@ from inspect_db.db.database import (
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.publish.additions import read_objects
 from inspect_db.load.publish.database_files import sync_file
-from inspect_db.load.scan.cache import CachedScan, CacheError, ScanResults, decode_scan
+from inspect_db.load.scan.cache import CachedScan, CacheError, decode_scan
 from inspect_db.load.scan.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.scan.segment_loader import ResumePoint, ScanTask
 from inspect_db.load.tables.assessment import TABLES as ASSESSED
 from inspect_db.load.tables.files import FileDigests
-from inspect_db.load.tables.stale_rows import OutdatedRows
+from inspect_db.load.tables.stale_rows import LowestEpochs
+from inspect_db.migrations import SCHEMA_VERSION
 from inspect_db.schema import empty_database
 from inspect_db.values import SqlName, SqlNumber, from_name, from_number, to_sql_number
 
@@ -68,8 +68,6 @@ SCAN_TABLES: Final = (
 )
 #: If a segment has grown, its rows in these tables are replaced.
 _TABLES_REPLACED_ON_GROWTH: Final = ("_scans", "_file_blocks")
-#: Tables with a row for each transaction. An update replaces only their outdated rows.
-_PER_TRANSACTION_TABLES: Final = ("transaction_partitions", "producer_runs")
 #: Tables that an update does not empty at its start.
 _KEPT_TABLES: Final = {
     *(*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED),
@@ -91,7 +89,7 @@ class NotUpdatable(Exception):
 class ScanPlan:
     """What a build starts with: the IDs of files, the known results, and the segments to scan.
 
-    ``outdated_rows`` is ``None`` if the database has no rows of transactions and producers to keep.
+    ``outdated_rows`` is ``None`` if the database has no rows of transactions to keep.
 
     ``known_digests`` has the digests of the files that need not be read again. ``reused_scans`` has
     the file ID, files and stored scan of each unchanged segment.
@@ -101,7 +99,7 @@ class ScanPlan:
     known_digests: dict[str, FileDigests] = field(default_factory=dict)
     reused_scans: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
     tasks: list[ScanTask] = field(default_factory=list)
-    outdated_rows: OutdatedRows | None = None
+    outdated_rows: LowestEpochs | None = None
 
     def kept_ids(self) -> set[int]:
         """The IDs of the segments whose old rows are still valid."""
@@ -158,7 +156,7 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
     """
     if not os.path.exists(target) or not os.path.getsize(target):
         raise NotUpdatable("there is no database yet")
-    if database_version(target) != SCHEMA_VERSION:  # opening it would first convert a copy
+    if database_version(target) != SCHEMA_VERSION:  # opening it would first migrate a copy
         raise NotUpdatable("the database is of another version")
     try:
         connection = open_database(target)
@@ -216,7 +214,7 @@ def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Sur
     kept_tables = (
         _KEPT_TABLES
         if scan_plan.outdated_rows is None
-        else {*_KEPT_TABLES, *_PER_TRANSACTION_TABLES}
+        else {*_KEPT_TABLES, "transaction_partitions"}
     )
     connection.execute("begin")
     old.delete_outdated_scans(scan_plan.tasks, scan_plan.ids.values())
@@ -341,8 +339,8 @@ class _OldDatabase:
                     scan_plan.known_digests[entry.path] = content
         return scan_plan
 
-    def find_outdated(self, scan_plan: ScanPlan) -> OutdatedRows | None:
-        """Find the transactions and producers whose rows came from data that may be gone.
+    def find_outdated(self, scan_plan: ScanPlan) -> LowestEpochs | None:
+        """Find the transactions whose rows came from data that may be gone.
 
         These are the ones that occur in a discarded scan or in the old transaction journal. Return
         ``None`` if the old database cannot tell. All their rows are then written again.
@@ -352,20 +350,17 @@ class _OldDatabase:
         kept_ids = scan_plan.kept_ids()
         if not kept_ids <= record_counts.keys():
             return None
-        outdated = OutdatedRows()
-        segments = ScanResults(self.connection)
+        outdated = LowestEpochs()
         for file_id, records in record_counts.items():
             if records and file_id not in kept_ids:
                 cached = self._load_scan(file_id)
                 if cached is None:
                     return None
-                outdated.add(cached.summary.runs, segments.read_batches(file_id, cached.segment))
+                outdated.add_runs(cached.summary.runs)
         for transactional_id, epoch in self.connection.execute(
             "select transactional_id, producer_epoch from transactions"
         ):
-            outdated.transactions.add(
-                cast(SqlName, transactional_id), from_number(cast(SqlNumber, epoch))
-            )
+            outdated.add(cast(SqlName, transactional_id), from_number(cast(SqlNumber, epoch)))
         return outdated
 
     def _load_scan(self, file_id: int) -> CachedScan | None:

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC
-from inspect_db.compat import advice
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema.columns import NUMBERS, column_kind
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
@@ -47,21 +46,13 @@ def decode_stored(column: str, value: Any) -> Any:
 def fetch_all(
     connection: SqlConnection, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
 ) -> list[JsonObject]:
-    """Run a query, and return its rows as dictionaries.
-
-    In a finding, advice that an earlier release stored is replaced by the current advice.
-    """
+    """Run a query, and return its rows as dictionaries."""
     cursor = connection.execute(sql, values)
     columns = [item[0] for item in cursor.description]
-    items = [
+    return [
         {column: decode_stored(column, value) for column, value in zip(columns, row, strict=True)}
         for row in cursor.fetchall()
     ]
-    if items and {"code", "action"} <= set(columns):
-        schema = fetch_int(connection, "select schema_version from build")
-        for item in items:
-            item["action"] = advice.current_advice(item["code"], item["action"], schema)
-    return items
 
 
 def fetch_one(

@@ -26,6 +26,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
 from inspect_db.pages.records import staged_records
 from inspect_db.pages.typed_rows import fetch_rows, list_columns, to_json_rows
+from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: Consumers that read only committed records stop at the first record with such an outcome.
@@ -154,7 +155,7 @@ def list_incomplete(
         "incomplete": list(map(msgspec.to_builtins, named)),
         "incomplete_total": fetch_int(connection, f"{count} {where}", values),
         "incomplete_unknown": bool(fetch_int(connection, f"{count} certainty = 'unknown'")),
-        "incomplete_examined": fetch_int(connection, "select schema_version from build") >= 10,
+        "incomplete_examined": not is_unrecorded(connection, "incomplete transactions"),
     }
 
 

@@ -6,7 +6,6 @@
 --   and of the backup with the same value of --payload-bytes, because the query also compares the
 --   payloads.
 -- needs: payloads
--- needs in schema 2: metadata
 -- parameter backup: Path of the database that was built from the backup. (required) [database]
 select
     topic,

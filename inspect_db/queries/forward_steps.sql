@@ -24,7 +24,7 @@ with recursive histories as (
     select topic, epoch, max(last_revision) as revision
     from snapshot_runs
     where group_name = :group and (:topic is null or topic = :topic)
-      and typeof(last_revision) = 'integer' and not unconfirmed
+      and typeof(last_revision) = 'integer'
     group by topic, epoch
 ),
 -- Offsets never go back within an epoch, so a span of revisions has no step that is larger than its
@@ -39,7 +39,7 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
     from histories as h
     cross join offset_history as o
         on (o.group_name, o.topic, o.epoch, o.revision) = (:group, h.topic, h.epoch, h.revision)
-    where @is_confirmed(o.state) and (:partition is null or o.partition = :partition)
+    where @is_in_history(o.state) and (:partition is null or o.partition = :partition)
     group by h.topic, h.epoch, o.partition
     union all
     select topic, epoch, partition, iif(upper, middle, low), iif(upper, found, before),
@@ -53,7 +53,7 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
             where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
               and s.revision > iif(upper, middle, low)
               and s.revision <= iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2)
-              and @is_confirmed(s.state)
+              and @is_in_history(s.state)
             order by s.revision desc
             limit 1
         ), iif(upper, found, before)),
@@ -83,13 +83,13 @@ moves as (
     cross join offset_history as o
         on (o.group_name, o.topic, o.epoch, o.partition) = (:group, b.topic, b.epoch, b.partition)
         and o.revision > b.low and o.revision <= b.high
-    where b.high - b.low <= 16 and b.after is not null and @is_confirmed(o.state)
+    where b.high - b.low <= 16 and b.after is not null and @is_in_history(o.state)
 ),
 steps as (
     select *, (
         select revision from snapshots as s
         where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
-          and s.revision < b.revision and @is_confirmed(s.state)
+          and s.revision < b.revision and @is_in_history(s.state)
         order by s.revision desc
         limit 1
     ) as previous

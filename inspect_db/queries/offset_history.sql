@@ -20,8 +20,7 @@ select
     code,
     path,
     position,
-    backup,
-    unconfirmed
+    backup
 from offset_history
 where group_name = :group
   and (:topic is null or topic = :topic)

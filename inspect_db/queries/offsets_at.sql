@@ -22,14 +22,14 @@ lives as materialized (
         select group_name, epoch, 0 as ended from begun
         union all
         select group_name, epoch, type = 'group_tombstone' from lifecycle_records
-        where written_at <= :moment and @is_confirmed(state)
+        where written_at <= :moment and @is_in_history(state)
           and (:group is null or group_name = :group)
     )
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
 )/*>*/
 select distinct b.group_name, b.topic, s.partition, s.epoch, s.committed_offset, s.committed_at,
-    s.backup, s.unconfirmed
+    s.backup
 from begun as b
 cross join offset_history as s using (group_name, topic, epoch)
 where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and @is_in_history(s.state)

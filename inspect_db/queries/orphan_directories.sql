@@ -14,7 +14,7 @@ select
         select max(c.committed_at)
         from snapshots as c
         where c.topic = t.topic
-          and @is_confirmed(c.state)
+          and @is_in_history(c.state)
     ) end as last_commit
 from topics as t
 join segments as s on s.topic = t.topic

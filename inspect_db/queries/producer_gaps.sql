@@ -4,7 +4,6 @@
 -- answer: first_missing last_missing
 -- how to read: For each missing number, the producer sent a record that is not in the log.
 --   `offset_before` and `offset_after` are the offsets of the records before and after the gap.
--- needs in schema 2: records
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,

@@ -23,7 +23,7 @@ select
     initialisation,
     outcome,
     file_id, position,
-    backup, unconfirmed
+    backup
 from events
 where at is not null
   and (:since is null or at >= :since)

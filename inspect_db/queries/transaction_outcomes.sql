@@ -7,7 +7,6 @@
 --   `undecided` means that neither the journal nor a marker shows whether the transaction was
 --   committed. This describes what a broker serves from one partition: after damage, a recovery
 --   also uses the markers of other partitions, and `incomplete_transactions` lists what is left.
--- needs in schema 2: records
 -- parameter transaction: Transactional id; all transactions if omitted.
 select
     transactional_id,

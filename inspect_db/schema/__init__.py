@@ -12,8 +12,7 @@ with plain SQL from the ``_expand_`` function of the same name. The arguments mu
 or literals. ``@include(folder, name)`` stands for the SQL in another file of the package.
 SQL in Python passes through :func:`expand` too.
 
-Two macros say which commits count: ``@is_in_history(state)`` for a list of them, and
-``@is_confirmed(state)`` for a conclusion from them.
+``@is_in_history(state)`` says which commits count, in a list of them and for a conclusion.
 
 Two macros exist because offsets are unsigned 64-bit numbers, while SQLite's integers are signed. A
 number that does not fit is stored as a text of 20 digits, such as ``'09223372036854775808'``.
@@ -26,7 +25,7 @@ while offsets, revisions and lifecycle epochs are ``any``.
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from importlib import resources
 from typing import Any, Final, Protocol
@@ -77,11 +76,6 @@ def _expand_minus(a: str, b: str) -> str:
     )
 
 
-def _expand_short_time(time: str) -> str:
-    """Return SQL that shortens ``…:05.120000000Z`` to ``…:05.12Z``, as schema 2 stored times."""
-    return f"rtrim(rtrim({time}, '0Z'), '.') || 'Z'"
-
-
 def _expand_time_of_second(second: str) -> str:
     """Return SQL for the stored form of a time in seconds since 1970. ``strftime`` is slower."""
     return f"(replace(datetime({second}, 'unixepoch'), ' ', 'T') || '.000000000Z')"
@@ -127,14 +121,6 @@ def _expand_is_in_history(state: str) -> str:
     return f"{state} <> 'deleted'"
 
 
-def _expand_is_confirmed(state: str) -> str:
-    """Return SQL that tests whether a record of the history may also prove a loss or a stall.
-
-    A restore may have abandoned an ``unconfirmed`` record. Only databases of schema 13 have any.
-    """
-    return f"{state} not in ('deleted', 'unconfirmed')"
-
-
 def read_sql_script(folder: str, name: str) -> str:
     """The SQL in a file of the package."""
     return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))
@@ -142,13 +128,11 @@ def read_sql_script(folder: str, name: str) -> str:
 
 _MACROS: Final[dict[str, Callable[..., str]]] = {
     "minus": _expand_minus,
-    "short_time": _expand_short_time,
     "time_of_second": _expand_time_of_second,
     "json_number": _expand_json_number,
     "is_start": _expand_is_start,
     "begins_batch": _expand_begins_batch,
     "is_in_history": _expand_is_in_history,
-    "is_confirmed": _expand_is_confirmed,
     "include": read_sql_script,
 }
 _MACRO_CALL: Final = re.compile(rf"@({'|'.join(_MACROS)})\(([^()]+)\)")
@@ -185,10 +169,10 @@ def empty_database() -> Iterator[apsw.Connection]:
 
 #: The views with a row for each record.
 RECORD_VIEWS: Final = ("records", "committed_records")
-#: Their last columns, which come from the checksum files. Schema 12 has added them.
+#: Their columns that come from the checksum files.
 SLOT_COLUMNS: Final = ("appended_at", "checksum_state")
-#: The last columns of the views of a group's history. Schema 13 has added them.
-HISTORY_COLUMNS: Final = ("backup", "unconfirmed")
+#: Goes as soon as the cases no longer import it.
+HISTORY_COLUMNS: Final = ("backup",)
 #: Views that act as tables, each with its primary key. They accept inserts, but their rows are
 #: stored in a compact (packed) form in internal tables.
 PACKED_TABLES: Final = {
@@ -196,6 +180,11 @@ PACKED_TABLES: Final = {
     "snapshots": ("file_id", "position"),
     "snapshot_offsets": ("file_id", "position", "partition"),
 }
+
+
+def quote_name(name: str) -> str:
+    """Quote the name of a table or column for SQL."""
+    return '"{}"'.format(name.replace('"', '""'))
 
 
 def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
@@ -216,16 +205,13 @@ def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class SchemaObject:
-    """A table or view. ``columns`` maps the name of each column to its description.
-
-    ``deprecated`` does the same for the columns that only programs for older releases need.
-    """
+    """A table or view. ``columns`` maps the name of each column to its description."""
 
     type: str
     name: str
     comment: str
     columns: dict[str, str]
-    deprecated: dict[str, str] = field(default_factory=dict)
+    deprecated: tuple[str, ...] = ()  # goes as soon as the cases no longer read it
 
     @property
     def summary(self) -> str:
@@ -252,28 +238,18 @@ def parse_description(statement: str) -> SchemaObject:
     if head_match is None:
         raise ValueError(f"no comment after the name: {head}")
     columns: dict[str, str] = {}
-    deprecated: dict[str, str] = {}
     for line in lines:
         if line.startswith(")"):
             break
         if match := _COLUMN_LINE.fullmatch(line):
             column, description = match.groups()
-            if description.startswith("Deprecated"):
-                deprecated[column] = description
-            else:
-                columns[column] = description
+            columns[column] = description
     object_type, name, comment = head_match.groups()
-    return SchemaObject(object_type.lower(), name, comment, columns, deprecated)
+    return SchemaObject(object_type.lower(), name, comment, columns)
 
 
 def _schema_text() -> str:
     return "\n".join(text for _, text in schema_scripts())
-
-
-@cache
-def read_definition(name: str) -> str:
-    """The statement that creates a table, view or index."""
-    return str(re.findall(rf"(?ms)^create \w+ {name} .+?;$", _schema_text())[0])
 
 
 @cache
@@ -291,6 +267,6 @@ def schema_objects() -> dict[str, SchemaObject]:
 
 @cache
 def hidden_tables() -> tuple[str, ...]:
-    """The names of the tables and views that no listing shows: internal and deprecated ones."""
+    """The names of the internal tables and views, which no listing shows."""
     names = re.findall(r"^create (?:table|view) (\w+)", _schema_text(), re.MULTILINE)
     return tuple(name for name in names if name not in schema_objects())

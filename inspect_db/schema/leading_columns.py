@@ -1,8 +1,7 @@
 """The columns with which a terminal and the browser begin each table and view.
 
-Most tables are wider than a screen, and a new column can only be added at the end. So each entry
-names what identifies a row, and then what people look for. CSV, JSON, pipes and ``select *`` keep
-the order of the schema.
+Most tables are wider than a screen. So each entry names what identifies a row, and then what people
+look for. CSV, JSON, pipes and ``select *`` keep the order of the schema.
 """
 
 from collections.abc import Sequence
@@ -35,16 +34,15 @@ LEADING_COLUMNS: Final = {
     "group_lives": "group_name epoch topic state began ended",
     "committed_offsets": "group_name topic partition committed_offset unread place committed_at",
     "offset_losses": "group_name topic partition cause repeated_at_most possibly_skipped",
-    "offset_history": "group_name topic partition committed_offset committed_at disposition "
-    "unconfirmed",
+    "offset_history": "group_name topic partition committed_offset committed_at disposition",
     "group_partitions": "group_name topic partition committed_offset unread place committed_at",
     "historical_partitions": "group_name topic partition committed_offset place unread",
     "consumer_lag": "group_name topic partition committed_offset lag unread place",
     "lifecycle_epochs": "group_name epoch type topic written_at disposition",
     "offset_revisions": "group_name topic partition committed_offset committed_at epoch revision "
     "change disposition",
-    "history_backups": "backup outcome records unconfirmed last_record_at",
-    "history_gaps": "not_before not_after records unconfirmed",
+    "history_backups": "backup outcome records last_record_at",
+    "history_gaps": "not_before not_after records",
     "journal_frames": "transactional_id state initialisation updated_at producer_epoch outcome",
     "transactions": "transactional_id state initialisation changed_at staged_records",
     "transaction_partitions": "transactional_id topic partition outcome written_records marker",

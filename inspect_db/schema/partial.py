@@ -1,6 +1,6 @@
 """Remove the tables and values that partial evidence, such as one topic directory, cannot provide.
 
-A build or a conversion calls :func:`restrict` last, so that no empty table or placeholder is
+A build or a migration calls :func:`restrict` last, so that no empty table or placeholder is
 mistaken for a fact. :mod:`inspect_db.schema.coverage` says what is available.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 import apsw
 
-from inspect_db.schema import hidden_tables, schema_objects
+from inspect_db.schema import hidden_tables, quote_name, schema_objects
 from inspect_db.schema.coverage import Coverage
 
 
@@ -64,9 +64,11 @@ def _clear_table(
         (table,),
     ).fetchall()
     stored = _column_names(connection, table, generated=False)
-    kept_columns = ", ".join(name for name in stored if name not in unknown_columns)
+    kept_columns = ", ".join(quote_name(name) for name in stored if name not in unknown_columns)
     # The unary plus keeps a copy from converting text that looks like a number.
-    select_list = ", ".join(f"+{name}" for name in stored if name not in unknown_columns)
+    select_list = ", ".join(
+        f"+{quote_name(name)}" for name in stored if name not in unknown_columns
+    )
     connection.execute(
         f"create temp table held as select {select_list} from {table}; drop table {table}; "
         f"{nullable_sql}; insert into {table} ({kept_columns}) select * from held; drop table held"

@@ -42,7 +42,6 @@ class HistorySummary:
     used: int
     left_out: int
     records: int
-    unconfirmed: int
     gaps: int
     complete_since: str | None
     undone: str | None
@@ -67,18 +66,15 @@ def summarize_history(connection: SqlConnection) -> HistorySummary | None:
     if not has_backup_history(connection):
         return None
     counts = connection.execute(
-        "select sum(outcome = 'used'), sum(outcome <> 'used'), sum(records), sum(unconfirmed) "
-        "from history_backups"
+        "select sum(outcome = 'used'), sum(outcome <> 'used'), sum(records) from history_backups"
     ).fetchone()
     gaps, dated_gaps, since = connection.execute(_GAPS).fetchone()
     if dated_gaps < gaps or connection.execute(_IS_END_DOUBTFUL).fetchone()[0]:
         since = None
     elif not gaps:
         (since,) = connection.execute(_FIRST_RECORD).fetchone()
-    used, left_out, records, unconfirmed = counts
+    used, left_out, records = counts
     # A recovery begins a new history, and so takes nothing out of this one.
     restores = list_restores(connection, Scope(since=since)) if since else []
     undone = [it for it in restores if it.kind != "recovery"]
-    return HistorySummary(
-        used, left_out, records, unconfirmed, gaps, since, describe_restores(undone)
-    )
+    return HistorySummary(used, left_out, records, gaps, since, describe_restores(undone))

@@ -8,7 +8,6 @@ A file has a header and one statement::
     -- how to read: One row for each lifecycle epoch. …
     -- answer: began ended
     -- needs: records
-    -- needs in schema 2: metadata
     -- if commits are missing: The history does not include these commits
     -- parameter group: Name of the group. (required)
     -- parameter limit: Maximum number of rows. (default 20) [integer]
@@ -18,9 +17,8 @@ A file has a header and one statement::
 ``how to read`` can continue on lines that begin with ``--   ``. Parameters are bound by name. A
 missing optional parameter is null. The value of a ``[database]`` parameter is the path of another
 database. In SQL, the name of the parameter is the schema name of this database. ``needs`` names
-data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
-``records``, if it did not store the result, or their ``metadata``, which it never has. ``if commits
-are missing`` is part of the note that the result gets after compaction (see the package ``notes``).
+data that a build can omit: ``records`` or ``payloads``. ``if commits are missing`` is part of the
+note that the result gets after compaction (see the package ``notes``).
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
 of :mod:`inspect_db.schema`. If our code builds on a part of the statement, ``/*<*/`` and ``/*>*/``
 enclose that *fragment*. Users do not see these marks.
@@ -32,15 +30,15 @@ that stands for the end of its day, minute or second.
 import difflib
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import cache
 from importlib import resources
 from typing import Any, Final, Literal
 
 from cursus.formats import timestamps
-from inspect_db.db.database import SCHEMA_VERSION
 from inspect_db.failure import Failure
 from inspect_db.schema import read_sql_script, schema_objects
+from inspect_db.schema.unrecorded import Unrecorded
 from inspect_db.values import (
     DIGITS,
     SqlName,
@@ -63,7 +61,6 @@ Need = Literal["records", "payloads"]
 _FIELD: Final = re.compile(
     r"-- (title|question|occasion|how to read|answer|needs|if commits are missing): (.+)"
 )
-_OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
 #: The groups are the name, the help text, "required", the default, "end", and the kind.
 _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
@@ -103,20 +100,13 @@ class NamedQuery:
     needs: tuple[Need, ...]
     parameters: tuple[Parameter, ...]
     sql: str
-    older_needs: tuple[tuple[int, str], ...] = ()
     if_commits_are_missing: str | None = None
     answer: tuple[str, ...] = ()
     fragment: str = ""
 
     def json(self) -> dict[str, Any]:
         """The query in the form of ``queries --json``."""
-        internal = {
-            "older_needs",
-            "if_commits_are_missing",
-            "answer",
-            "fragment",
-            "is_end_of_period",
-        }
+        internal = {"if_commits_are_missing", "answer", "fragment", "is_end_of_period"}
         return asdict(
             self, dict_factory=lambda items: {k: v for k, v in items if k not in internal}
         )
@@ -127,18 +117,18 @@ class NamedQuery:
         return tuple(item for item in self.parameters if item.kind == "database")
 
     def explain_missing_data(
-        self, records: str, payload_bytes: int, version: int = SCHEMA_VERSION
+        self, records: str, payload_bytes: int, unrecorded: Unrecorded
     ) -> str | None:
         """The data that the query needs but the database lacks, and the build option that adds it.
 
-        ``records``, ``payload_bytes`` and the schema ``version`` are from the table ``build``.
+        ``records`` and ``payload_bytes`` are from the table ``build``.
         """
-        if (version, "metadata") in self.older_needs:
+        if missing := unrecorded.get(f"query {self.name}"):
             return (
-                f"The query {self.name} compares record metadata, which schema {version} did not "
-                "store. It needs a new build."
+                f"An earlier release built this database, and did not record {missing[0]}. Build "
+                "it again with --records all."
             )
-        if (self.needs or (version, "records") in self.older_needs) and records != "all":
+        if self.needs and records != "all":
             return (
                 f"The query {self.name} needs the records of all topics. Build the database "
                 "again with --records all."
@@ -155,12 +145,7 @@ class NamedQuery:
         known = {item.name for item in self.parameters}
         for key in arguments:
             if key not in known:
-                current = (
-                    parameter
-                    for parameter in self.parameters
-                    if not parameter.help.startswith("Deprecated")
-                )
-                names = ", ".join(sorted(parameter.name for parameter in current)) or "none"
+                names = ", ".join(sorted(known)) or "none"
                 raise QueryError(f"query {self.name} has no parameter {key!r} (it has: {names})")
         values: dict[str, SqlValue] = {}
         for item in self.parameters:
@@ -176,7 +161,6 @@ class Table:
     """A table or view that is read like a named query. Its parameters are values of its columns."""
 
     name: str
-    deprecated_columns: bool = False
 
     def sql(self, parameter_names: Iterable[str]) -> str:
         """The statement for the parameters with these names. Raises :class:`QueryError`."""
@@ -184,7 +168,7 @@ class Table:
         conditions = []
         for key in parameter_names:
             column = FILTERED_COLUMNS.get(key, key)
-            if column not in item.columns | item.deprecated:
+            if column not in item.columns:
                 names = ", ".join(item.columns)
                 raise QueryError(f"{item.type} {self.name} has no column {key!r} (it has: {names})")
             conditions.append(f'"{column}" = :{key}')
@@ -252,30 +236,9 @@ def named_queries() -> dict[str, NamedQuery]:
     return {query.name: query for query in ordered}
 
 
-@cache
-def deprecated_queries() -> dict[str, NamedQuery]:
-    """The queries of schema 2 that no longer exist, or that had more columns or parameters."""
-    queries = {}
-    for entry in read_sql_script("compat", "queries.sql").split("\n-- name: ")[1:]:
-        query_name, text = entry.split("\n", 1)
-        old = _parse_query(
-            query_name,
-            text,
-            {"title": query_name, "question": "", "occasion": "", "how to read": ""},
-        )
-        if current := named_queries().get(query_name):
-            sql = f"with answer as (\n{current.sql}\n)\n{old.sql}"
-            old = replace(current, sql=sql, parameters=current.parameters + old.parameters)
-        queries[query_name] = old
-    return queries
-
-
-def _parse_query(
-    query_name: str, text: str, defaults: Mapping[str, str] | None = None
-) -> NamedQuery:
-    fields = dict(defaults or {})
+def _parse_query(query_name: str, text: str) -> NamedQuery:
+    fields: dict[str, str] = {}
     needs: list[Any] = []
-    older_needs: list[tuple[int, str]] = []
     parameters: list[Parameter] = []
     lines = text.splitlines()
     header_lines = 0
@@ -286,8 +249,6 @@ def _parse_query(
             fields[last_field] = match[2]
             if last_field == "needs":
                 needs.append(match[2])
-        elif match := _OLDER_NEED.fullmatch(line):
-            older_needs.append((int(match[1]), match[2]))
         elif match := _PARAMETER.fullmatch(line):
             parameter_name, help_text, required, default, end, declared_kind = match.groups()
             kind: Any = declared_kind or "name"
@@ -311,7 +272,6 @@ def _parse_query(
         parameters=tuple(parameters),
         sql=(before + fragment + after).strip(),
         fragment=fragment,
-        older_needs=tuple(older_needs),
         if_commits_are_missing=fields.get("if commits are missing"),
         answer=tuple(fields.get("answer", "").split()),
     )
@@ -325,22 +285,16 @@ def group_by_occasion() -> dict[str, list[NamedQuery]]:
     return queries
 
 
-def get_query_or_table(query_name: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
+def get_query_or_table(query_name: str) -> NamedQuery | Table:
     """Like :func:`get`, but a name that no query has can be that of a table or view."""
-    if query_name in schema_objects().keys() - named_queries().keys() - deprecated_queries().keys():
-        return Table(query_name, deprecated_columns)
-    return get(query_name, deprecated_columns=deprecated_columns)
+    if query_name in schema_objects().keys() - named_queries().keys():
+        return Table(query_name)
+    return get(query_name)
 
 
-def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
-    """The query with this name. Raises :class:`QueryError`.
-
-    ``deprecated_columns`` appends the columns that the query had in schema 2, for output that
-    programs read.
-    """
+def get(query: str) -> NamedQuery:
+    """The query with this name. Raises :class:`QueryError`."""
     named_query = named_queries().get(query)
-    if named_query is None or deprecated_columns:
-        named_query = deprecated_queries().get(query, named_query)
     if named_query is None:
         similar = difflib.get_close_matches(query, [*named_queries(), *schema_objects()], n=1)
         hint = "use --sql for a statement" if " " in query else "`inspect-db queries` lists them"

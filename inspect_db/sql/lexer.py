@@ -71,11 +71,6 @@ def words_of(sql: str) -> list[str]:
     return [match[0].lower().strip('"`[]') for match in tokens_of(sql)]
 
 
-def quote_name(name: str) -> str:
-    """Quote the name of a table or column for SQL."""
-    return '"{}"'.format(name.replace('"', '""'))
-
-
 def literals_of(sql: str) -> list[str]:
     """The different texts between apostrophes."""
     texts = (match[0] for match in tokens_of(sql) if match[0].startswith("'"))

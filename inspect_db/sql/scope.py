@@ -204,7 +204,7 @@ def _read_sources(words: Sequence[str]) -> tuple[list[_Source], range]:
         if table is None or table.name in _WITHOUT_NAMES:
             return [], range(0)
         is_left_joined = "left" in words[max(join.start - 3, 0) : join.start]
-        columns = frozenset((*table.columns, *table.deprecated))
+        columns = frozenset(table.columns)
         sources.append(_Source(names[-1], columns, is_left_joined, range(head.stop, join.stop)))
     return sources, where
 

@@ -106,9 +106,7 @@ def run_search(
     started = time.monotonic()
     row_limit = math.inf if max_rows is None else max_rows
     if not is_search(query, arguments):
-        query, values, messages = checks.validate_query(
-            connection, query, arguments, escaped=escaped
-        )
+        values, messages = checks.validate_query(connection, query, arguments, escaped=escaped)
         messages += causes.notes_on_query(connection, query, values)
         chunks = ChunkReader(
             connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, row_filter
@@ -127,7 +125,7 @@ def run_search(
     text = arguments["text"]
     # Validate the other parameters. Empty bytes stand in for the text, because validation would
     # look it up in the database, whereas ``_resolve_text`` looks in the files.
-    _, values, messages = checks.validate_query(
+    values, messages = checks.validate_query(
         connection,
         drop_payload_need_if_readable(query, reader),
         {**arguments, "text": b""},
@@ -168,12 +166,10 @@ def _run_by_chunks(
     table = chunks.table.name
     position_column = _result_columns(query).index("position")
     # The common table expression hides the real table, so that the query sees only one chunk.
-    # It takes two steps, because ``main.records`` lacks the new columns in an older database.
     sql = (
-        f"with chunk as (select * from {table} where file_id = :file_id "
+        f"with {table} as (select * from main.{table} where file_id = :file_id "
         f"and position >= :start and position < :end and {chunks.row_filter}) "
-        f"select * from (with {table} as (select * from chunk) select * from ({query.sql}\n)) "
-        "order by position"
+        f"select * from ({query.sql}\n) order by position"
     )
     result_rows: list[tuple[SqlValue, ...]] = []
     searched: list[Chunk] = []

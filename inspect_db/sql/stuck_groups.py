@@ -91,7 +91,7 @@ where (group_name, topic) = (?, ?) and partition <> ? and coalesce(commits_since
 order by waiting desc
 limit {_OTHER_PARTITIONS}
 """
-#: An older database that was built without records has not counted the unread ones.
+#: A migrated database that was built without records has not counted the unread ones.
 _POSITION: Final = """
 select p.group_name, p.topic, p.partition, g.epoch, p.committed_offset,
     p.waiting, p.log_end, l.began, t.last_activity,

@@ -11,9 +11,10 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from inspect_db.db.database import APPLICATION_ID, READABLE_VERSIONS
-from inspect_db.schema import SqlConnection, hidden_tables, schema_objects
-from inspect_db.sql.lexer import quote_name, sources_of, tokens_of, words_of
+from inspect_db.db.database import APPLICATION_ID
+from inspect_db.migrations import READABLE_VERSIONS
+from inspect_db.schema import SqlConnection, hidden_tables, quote_name, schema_objects
+from inspect_db.sql.lexer import sources_of, tokens_of, words_of
 
 _SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "case"))
 

@@ -1,6 +1,6 @@
-"""SQL says which commits count with ``@is_in_history`` and ``@is_confirmed``, and in no other way.
+"""SQL says which commits count with ``@is_in_history``, and in no other way.
 
-The macros are in ``inspect_db/schema/__init__.py``. With a condition that is spelled out, a reader
+The macro is in ``inspect_db/schema/__init__.py``. With a condition that is spelled out, a reader
 cannot tell a decision from an omission.
 """
 
@@ -10,19 +10,17 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).resolve().parents[2] / "inspect_db"
-_STATE = "'(?:deleted|unconfirmed)'"
-#: A condition that leaves out one of the two states.
+_STATE = "'deleted'"
+#: A condition that leaves out that state.
 SPELLING = re.compile(
-    rf"(?:<>|!=|\bis\s+not|\bnot\s+in\s*\([^)]*?|\bnot\s+\(?[\w.]+\s+(?:=|is|in\s*\([^)]*?))\s*{_STATE}"
-    r"|\bunconfirmed\s+(?:is\s+not|<>|!=)\s*1|\bunconfirmed\s+(?:=|is)\s*0",
+    rf"(?:<>|!=|\bis\s+not|\bnot\s+in\s*\([^)]*?|\bnot\s+\(?[\w.]+\s+(?:=|is|in\s*\([^)]*?))\s*{_STATE}",
     re.IGNORECASE,
 )
 OF_RECORDS = "it selects the records of any topic, which no backup adds"
 #: How often a file spells such a condition out, and why.
 EXEMPT = {
-    "schema/__init__.py": (2, "defines the macros"),
+    "schema/__init__.py": (1, "defines the macro"),
     "schema/002_consumers.sql": (1, "the stored state of a live record is null"),
-    "load/totals.sql": (2, "a record in a deleted segment still proves that it was written"),
     "queries/never_received.sql": (1, "this is the state of a group"),
     "load/tables/staged_records.py": (1, OF_RECORDS),
     "queries/backup_records.sql": (2, OF_RECORDS),
@@ -42,9 +40,9 @@ def test_no_file_spells_out_which_commits_count() -> None:
 @pytest.mark.parametrize(
     "condition",
     [
-        *("s.state<>'deleted'", "state != 'unconfirmed'", "state IS NOT 'deleted'"),
-        *("state not in ('unconfirmed', 'deleted')", "not state = 'deleted'"),
-        *("not (s.state in ('deleted'))", "unconfirmed is not 1", "unconfirmed = 0"),
+        *("s.state<>'deleted'", "state != 'deleted'", "state IS NOT 'deleted'"),
+        *("state not in ('backup', 'deleted')", "not state = 'deleted'"),
+        "not (s.state in ('deleted'))",
     ],
 )
 def test_the_test_sees_a_spelling(condition: str) -> None:

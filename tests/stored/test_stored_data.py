@@ -41,16 +41,26 @@ PARCELS = [
 ]
 
 
-def releases_with(name):
+def each_of(releases):
     """Only the latest release is not slow. The first releases are named by their commits."""
-    releases = sorted({path.parent.name for path in HERE.glob(f"*/{name}")} - SAME_FORMATS)
+    releases = sorted(releases - SAME_FORMATS)
     latest = max(releases, key=lambda it: [int(n) for n in it.split(".")] if "." in it else [])
     cases = [pytest.param(it, marks=() if it == latest else pytest.mark.slow) for it in releases]
     return pytest.mark.parametrize("release", cases)
 
 
+def releases_with(name):
+    return each_of({path.parent.name for path in HERE.glob(f"*/{name}")})
+
+
+CASES = HERE.parents[1] / "fixtures"
+releases_with_a_case = each_of(
+    {path.name.removeprefix("written-by-") for path in CASES.glob("written-by-*")}
+)
+
+
 def written_by(release):
-    return fixtures.load(HERE.parents[1] / "fixtures" / f"written-by-{release}")
+    return fixtures.load(CASES / f"written-by-{release}")
 
 
 def parcels(storage):
@@ -58,7 +68,7 @@ def parcels(storage):
     return [[(one.offset, one.key, one.payload) for one in log.records()] for log in logs]
 
 
-@releases_with("interface.txt")
+@releases_with_a_case
 def test_the_engine_continues_a_log_directory(release, tmp_path):
     with BlockingRuntime.start(str(fixtures.materialise(written_by(release), tmp_path))) as runtime:
         storage = runtime.storage
@@ -70,7 +80,7 @@ def test_the_engine_continues_a_log_directory(release, tmp_path):
         assert storage.publish("parcels", 0, [Record(payload=b"next")]) == range(3, 4)
 
 
-@releases_with("interface.txt")
+@releases_with_a_case
 def test_the_inspector_loads_a_log_directory(release, tmp_path):
     fixture = written_by(release)
     inspect_db.build(
@@ -150,6 +160,19 @@ def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
         command[-1] = "select count(*) from staged_records"
         said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
         assert "1 broker that an earlier release exported" in " ".join(said.split())
+
+
+@pytest.mark.slow
+def test_an_export_keeps_a_column_that_new_ones_lack(tmp_path):
+    unpack_tar(HERE / "0.33.0" / "exports.tar.xz", tmp_path)
+    program, exports = warm_commands() / "inspect-db", tmp_path / "exports"
+    log_dir = fixtures.materialise(written_by("0.33.0"), tmp_path / "again")
+    subprocess.run([program, "export", log_dir, "-o", exports, "--broker", "node2"], check=True)
+    sql = "select distinct broker, unconfirmed from offset_history order by 1"
+    command = [program, "fleet", "query", exports, "--csv", "--sql", sql]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stdout.split()[1:] == ["node1,0", "node2,"]
+    assert "(node2); this release has no such column" in " ".join(done.stderr.split())
 
 
 @releases_with("backup.tar.xz")

@@ -1,4 +1,4 @@
-"""Compute the rows of the table ``producer_runs`` without a database, for replay tests."""
+"""Count the sequences, gaps and duplicates of each producer and epoch, for replay tests."""
 
 from collections import namedtuple
 

@@ -14,7 +14,7 @@ Source: docs/database.md, "What a build keeps".
 
 import os
 import re
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from typing import Final
@@ -24,7 +24,14 @@ import apsw
 from cursus.console import shell
 from cursus.console.name_lists import join_first, join_with_and
 from cursus.console.terminal import format_quantity
-from inspect_db.db.database import is_database_file, read_only_uri, read_source_path
+from inspect_db.db.database import (
+    DatabaseFileError,
+    connect_as_stored,
+    is_database_file,
+    read_only_uri,
+    read_source_path,
+    write_migrated_copy,
+)
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult
 from inspect_db.load.publish import database_files as files
 from inspect_db.load.publish.additions import Addition, list_additions, read_objects
@@ -34,10 +41,11 @@ from inspect_db.load.publish.history import (
     count_lost_history,
     read_stored_options,
 )
+from inspect_db.migrations import READABLE_VERSIONS, SCHEMA_VERSION
 from inspect_db.schema.coverage import has_backup_history
 
 #: ``ValueError`` is for rows or names that another program has changed.
-_UNREADABLE: Final = (apsw.Error, ValueError)
+_UNREADABLE: Final = (apsw.Error, ValueError, DatabaseFileError)
 _MAX_LISTED: Final = 10
 #: With this number of kept files, a script probably adds a table after each build.
 _MANY_KEPT: Final = 3
@@ -83,9 +91,13 @@ class _OldDatabase:
         is_open_in_wal_mode = not files.merge_wal(self.path) and os.access(self.path, os.W_OK)
         try:
             connection = self.locks.enter_context(files.lock_database(self.path))
-            connection.execute("attach ? as new", (read_only_uri(self.new_path),))
-            is_as_built = read_objects(connection) == read_objects(connection, "new")
+            with closing(connect_as_stored(self.new_path)) as new:
+                is_as_built = read_objects(connection) == read_objects(new)
             additions = [] if is_as_built else list_additions(connection)
+            if connection.pragma("user_version") != SCHEMA_VERSION:
+                migrated = _write_migrated(self.path, f"{self.new_path}.old-migrated")
+                connection = self.locks.enter_context(closing(connect_as_stored(migrated)))
+            connection.execute("attach ? as new", (read_only_uri(self.new_path),))
             lost = count_lost_history(connection)
             records, payload_bytes = read_stored_options(connection)
             had_history = has_backup_history(connection)
@@ -187,7 +199,7 @@ class _OldDatabase:
         loss = f"note: the old database has {lost.describe()}."
         # A broker compacts one partition after the other, so a `watch` sees several losses, and
         # the first file is the most complete.
-        if previous_build and _has_lost_history(path, connection):
+        if previous_build and self._has_lost_history(path, connection):
             self.notes.append(f"{loss} That history is in {path} already.")
             return
         records, payload_bytes = read_stored_options(connection)
@@ -197,7 +209,7 @@ class _OldDatabase:
             files.link_database(self.path, copy)
             omitted = ""
         else:
-            copy_without_payloads(self.path, copy, with_records=with_records)
+            copy_without_payloads(connection.filename, copy, with_records=with_records)
             files.sync_file(copy)
             files.copy_permissions(self.path, copy)
             omitted = f", without its {'payloads' if with_records else 'records'}"
@@ -208,6 +220,16 @@ class _OldDatabase:
             f"{loss} It is now {path}{omitted}.{replaced if previous_build else ''} "
             "Rename it if you need it, because a build replaces it when more commits are gone."
         )
+
+    def _has_lost_history(self, path: str, connection: apsw.Connection) -> bool:
+        try:
+            with closing(connect_as_stored(path)) as kept:
+                if kept.pragma("user_version") != SCHEMA_VERSION:
+                    path = _write_migrated(path, f"{self.new_path}.old-history")
+            connection.execute("attach ? as history", (read_only_uri(path),))
+            return not any(count_lost_history(connection, "history"))
+        except _UNREADABLE:
+            return False
 
     def _choose_history_file(self) -> tuple[str, str]:
         """Return the first path that is free or may be replaced, and when its file was built."""
@@ -226,15 +248,17 @@ class _OldDatabase:
         return path, ""
 
 
+def _write_migrated(path: str, copy_path: str) -> str:
+    """Write a migrated copy, and return its path. The lock on ``path`` stays."""
+    with closing(connect_as_stored(path)) as stored:
+        version = stored.pragma("user_version")
+    if version not in READABLE_VERSIONS:
+        raise DatabaseFileError(f"it has the unknown schema {version}")
+    write_migrated_copy(path, copy_path)
+    return copy_path
+
+
 def _have_same_source(*paths: str) -> bool:
     return (
         len({source and os.path.realpath(source) for source in map(read_source_path, paths)}) == 1
     )
-
-
-def _has_lost_history(path: str, connection: apsw.Connection) -> bool:
-    try:
-        connection.execute("attach ? as history", (read_only_uri(path),))
-        return not any(count_lost_history(connection, "history"))
-    except apsw.Error:  # for example, it has the tables of schema 2
-        return False

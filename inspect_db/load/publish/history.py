@@ -1,6 +1,6 @@
 """Count the records of ``__consumer_offsets`` that only an old database has, and prepare its copy.
 
-The old database is ``main`` in each connection, and is read in its own schema, without conversion.
+The old database is ``main`` in each connection. It has the current schema, or is a migrated copy.
 """
 
 import os
@@ -11,12 +11,12 @@ import apsw
 
 from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
-from inspect_db.db.database import read_only_uri
+from inspect_db.db.database import connect_as_stored
 from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
-from inspect_db.schema import expand
+from inspect_db.schema import expand, quote_name
 from inspect_db.schema.coverage import has_backup_history, missing_evidence_message
-from inspect_db.sql.lexer import quote_name
+from inspect_db.schema.unrecorded import is_unrecorded
 
 #: The position in each file from which the new build has read other bytes. Comparing only the
 #: records from there keeps an update independent of the length of the history. Reports have no
@@ -42,12 +42,8 @@ _CHANGED_BACKUP_FILES: Final = """
 union all
 select file_id, 0 from main._backup_files where digest not in (select digest from new._backup_files)
 """
-#: ``record_rows`` and ``record_shapes`` are the tables of schema 2.
-_PAYLOAD_TABLES: Final = {"_record_rows", "staged_records", "record_rows"}
-_RECORD_TABLES: Final = {
-    *_PAYLOAD_TABLES,
-    *("_record_headers", "_later_records", "_record_runs", "record_shapes"),
-}
+_PAYLOAD_TABLES: Final = {"_record_rows", "staged_records"}
+_RECORD_TABLES: Final = {*_PAYLOAD_TABLES, "_record_headers", "_later_records", "_record_runs"}
 
 
 class LostHistory(NamedTuple):
@@ -65,18 +61,14 @@ class LostHistory(NamedTuple):
 
 def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory:
     """Count what is neither in the attached database ``new`` nor in the ``others``."""
-    version = connection.pragma("user_version")
     # The time tells records apart after a clean bootstrap, where epochs and revisions begin again.
-    identities = (
-        {"offset_snapshots": ["revision", "timestamp"], "lifecycle_records": ["type", "timestamp"]}
-        if version == 2
-        else {
-            "snapshots": ["revision", "committed_at"],
-            "lifecycle_records": ["type", "written_at"],
-        }
-    )
+    identities = {
+        "snapshots": ["revision", "committed_at"],
+        "lifecycle_records": ["type", "written_at"],
+    }
     shared_columns = ["group_name", "topic", "epoch"]
-    has_current_digests = version >= 12  # of snapshots and of the blocks of files
+    # The digests of snapshots and of the blocks of files.
+    has_current_digests = not is_unrecorded(connection, "digests")
     if has_current_digests:
         shared_columns.append("content")
     tails = _CHANGED_TAILS if has_current_digests else "select file_id, 0 from main.files"
@@ -94,7 +86,7 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
         sql = expand(
             f"with tails (file_id, position) as materialized ({tails}) "
             f"select total((select count(*) from main.{table} as o where o.file_id = t.file_id "
-            "and o.position >= t.position and @is_confirmed(o.state) "
+            "and o.position >= t.position and @is_in_history(o.state) "
             f"and {is_absent or 'true'})) from tails as t"
         )
         counts.append(int(connection.execute(sql).get) if _has_history(connection, "main") else 0)
@@ -111,15 +103,10 @@ def _has_history(connection: apsw.Connection, schema: str) -> bool:
     return True
 
 
-def read_stored_options(connection: apsw.Connection, schema: str = "main") -> tuple[str, int]:
+def read_stored_options(connection: apsw.Connection) -> tuple[str, int]:
     """The ``--records`` and ``--payload-bytes`` with which a database was built."""
-    column = _name_records_column(connection, schema)
-    ((records, size),) = connection.execute(f"select {column}, payload_bytes from {schema}.build")
+    ((records, size),) = connection.execute("select records, payload_bytes from main.build")
     return str(records), int(str(size))
-
-
-def _name_records_column(connection: apsw.Connection, schema: str = "main") -> str:
-    return "records_mode" if connection.pragma("user_version", schema=schema) == 2 else "records"
 
 
 def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> None:
@@ -131,9 +118,8 @@ def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> N
     draft_path = f"{copy_path}-draft"
     for name in (draft_path, copy_path):
         os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     with (
-        closing(apsw.Connection(read_only_uri(path), flags=flags)) as original,
+        closing(connect_as_stored(path)) as original,
         closing(open_for_writing(draft_path)) as draft,
     ):
         with draft.backup("main", original, "main") as backup:
@@ -150,7 +136,7 @@ def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> N
         if not with_records:
             for table in tables & _RECORD_TABLES:
                 draft.execute(f"delete from {table}")
-            draft.execute(f"update build set {_name_records_column(draft)} = 'none'")
+            draft.execute("update build set records = 'none'")
         for table in tables & _PAYLOAD_TABLES:
             draft.execute(f"update {table} set payload = null where payload is not null")
         draft.execute("update build set payload_bytes = 0")

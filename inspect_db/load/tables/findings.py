@@ -20,10 +20,10 @@ from cursus.formats import timestamps
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import CheckResult
 from inspect_db.check.assessment import Assessment
-from inspect_db.db.database import SCHEMA_VERSION
 from inspect_db.incident.verdict import assessment_json, finding_row, outcome_json
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
+from inspect_db.migrations import SCHEMA_VERSION
 
 
 def load_findings(writer: Writer, plan: CheckResult) -> None:

@@ -1,20 +1,16 @@
 """Merge the runs of producer sequence numbers of a partition, with NumPy.
 
-A *run* is a range of consecutive sequence numbers of one producer and epoch. Suppose that a log has
-the runs 1-5, 4-7 and 10-12, in this order:
-
-- :func:`count_sequences` gives one row for the table ``producer_runs``: sequences 1 to 12, with
-  12 records, 2 duplicates and 1 gap.
-- :func:`unite_sequences` gives the ranges 1-7 and 10-12, from which ``producer_gaps`` gets 8-9.
-
-Both sort the runs, so that the rows of one producer and epoch are adjacent and form a *group*.
+A *run* is a range of consecutive sequence numbers of one producer and epoch. If a log has the runs
+1-5, 4-7 and 10-12, :func:`unite_sequences` gives the ranges 1-7 and 10-12, from which
+``producer_gaps`` gets 8-9. It sorts the runs, so that the rows of one producer and epoch are
+adjacent and form a *group*.
 
 Each transaction adds two runs to its partition: one for its records, and one for its marker. A
 compacted log can have a run for each record. So the runs are merged repeatedly while they are read,
 and memory use is proportional to the result.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 import numpy as np
@@ -22,28 +18,14 @@ from numpy.typing import NDArray
 
 from cursus.formats.segment.text_column import Mask, UInt64s
 from cursus.replay.rows.records import ProducerRuns
-from inspect_db.load.tables.stale_rows import LowestEpochs
 
-#: Arrays of equal length, by column of ``producer_runs``. ``producer`` indexes the list of names.
+#: Arrays of equal length, by column. ``producer`` indexes the list of names.
 Table = dict[str, NDArray[Any]]
 _RUN_COLUMNS: Final = ("epoch", "first_sequence", "last_sequence", "first_offset", "last_offset")
-_COUNTS: Final = ("records", "gaps", "duplicates")
 #: Merging starts when at least this many new runs are pending.
 MIN_RUNS_TO_MERGE: Final = 100_000
 _MAX_UINT64: Final = np.uint64(2**64 - 1)
 _ONE: Final = np.uint64(1)
-
-
-def count_sequences(
-    batches: Iterable[ProducerRuns], wanted: LowestEpochs | None
-) -> tuple[list[bytes], Table]:
-    """The names of the producers, and one row for each producer and epoch, or each ``wanted`` one.
-
-    ``last_sequence`` is the highest sequence. ``gaps`` is the number of places where sequences are
-    missing. ``duplicates`` is the number of records whose sequence is not above the highest earlier
-    one. The table has no columns if there are no runs.
-    """
-    return _reduce(batches, _count_per_epoch, wanted)
 
 
 def unite_sequences(batches: Iterable[ProducerRuns]) -> tuple[list[bytes], Table]:
@@ -51,7 +33,22 @@ def unite_sequences(batches: Iterable[ProducerRuns]) -> tuple[list[bytes], Table
 
     If a sequence occurs twice, its offset is the lower one.
     """
-    return _reduce(batches, _merge_ranges, wanted=None)
+    names: dict[bytes, int] = {}
+    table: Table = {}
+    pieces: list[Table] = []
+    pending = 0
+    for runs in batches:
+        codes = np.array([names.setdefault(name, len(names)) for name in runs.producers], np.int32)
+        piece = {column: getattr(runs, column).copy() for column in _RUN_COLUMNS}
+        piece["producer"] = codes[runs.producer]
+        pieces.append(piece)
+        pending += len(piece["epoch"])
+        if pending >= max(MIN_RUNS_TO_MERGE, len(table.get("epoch", ()))):
+            table = _merge(table, pieces)
+            pending = 0
+    if pending:
+        table = _merge(table, pieces)
+    return list(names), table
 
 
 def mark_group_starts(table: Table) -> Mask:
@@ -60,43 +57,14 @@ def mark_group_starts(table: Table) -> Mask:
     return np.append(True, (producer[1:] != producer[:-1]) | (epoch[1:] != epoch[:-1]))
 
 
-def _reduce(
-    batches: Iterable[ProducerRuns],
-    reduce_table: Callable[[Table], None],
-    wanted: LowestEpochs | None,
-) -> tuple[list[bytes], Table]:
-    """Collect the runs of all batches, and call ``reduce_table`` when enough are pending."""
-    names: dict[bytes, int] = {}
-    table: Table = {}
-    pieces: list[Table] = []
-    pending = 0
-    for runs in batches:
-        # As an index, ``...`` selects every row.
-        selected = wanted.covers(runs.producers, runs.producer, runs.epoch) if wanted else ...
-        codes = np.array([names.setdefault(name, len(names)) for name in runs.producers], np.int32)
-        piece = {column: getattr(runs, column)[selected].copy() for column in _RUN_COLUMNS}
-        piece["producer"] = codes[runs.producer[selected]]
-        if reduce_table is _count_per_epoch:
-            piece["records"] = piece["last_sequence"] - piece["first_sequence"] + _ONE
-            piece["gaps"] = piece["duplicates"] = np.zeros(len(piece["epoch"]), np.uint64)
-        pieces.append(piece)
-        pending += len(piece["epoch"])
-        if pending >= max(MIN_RUNS_TO_MERGE, len(table.get("epoch", ()))):
-            table = _merge(table, pieces, reduce_table)
-            pending = 0
-    if pending:
-        table = _merge(table, pieces, reduce_table)
-    return list(names), table
-
-
-def _merge(table: Table, pieces: list[Table], reduce_table: Callable[[Table], None]) -> Table:
+def _merge(table: Table, pieces: list[Table]) -> Table:
     """Join ``table`` and ``pieces``. Both are emptied column by column, which halves the memory."""
     parts = [table, *pieces] if table else pieces
     merged = {
         column: np.concatenate([part.pop(column) for part in parts]) for column in [*parts[0]]
     }
     pieces.clear()
-    reduce_table(merged)
+    _merge_ranges(merged)
     return merged
 
 
@@ -120,30 +88,6 @@ def _collapse_groups(table: Table, begins: Mask, aggregated: Table) -> None:
     """Replace each group of rows by ``aggregated``, and by its first row in the other columns."""
     for column, values in table.items():
         table[column] = aggregated[column] if column in aggregated else values[begins]
-
-
-def _count_per_epoch(table: Table) -> None:
-    """Reduce the table in place to one row per producer and epoch, counting gaps and duplicates."""
-    is_group_start = _sort(table)
-    if is_group_start.all():
-        return
-    first, last = table["first_sequence"], table["last_sequence"]
-    highest = _running_max_per_group(last, is_group_start)
-    # The highest earlier sequence. At a group's start, use one that gives no gap or duplicate.
-    highest_before = np.where(is_group_start, first - _ONE, np.roll(highest, 1))
-    is_duplicate = first <= highest_before
-    follows_gap = ~is_duplicate & (first - highest_before != _ONE)
-    table["gaps"] += follows_gap
-    last_duplicates = np.minimum(last[is_duplicate], highest_before[is_duplicate])
-    table["duplicates"][is_duplicate] += last_duplicates - first[is_duplicate] + _ONE
-    starts, is_group_end = np.flatnonzero(is_group_start), np.roll(is_group_start, -1)
-    for column in _COUNTS:
-        table[column] = np.add.reduceat(table[column], starts)
-    ends = {
-        "last_sequence": highest[is_group_end],
-        "last_offset": table["last_offset"][is_group_end],
-    }
-    _collapse_groups(table, is_group_start, ends | {column: table[column] for column in _COUNTS})
 
 
 def _merge_ranges(table: Table) -> None:

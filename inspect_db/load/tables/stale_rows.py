@@ -1,8 +1,7 @@
-"""Track the rows of transactions and producers that ``build --update`` must write again.
+"""Track the rows of ``transaction_partitions`` that ``build --update`` must write again.
 
-``transaction_partitions`` and ``producer_runs`` grow with every transaction, so an update keeps
-most of their rows. A row depends only on the records and the journal state of its name (a
-transactional ID or a producer ID) and epoch.
+That table grows with every transaction, so an update keeps most of its rows. A row depends only on
+the records and the journal state of its name (a transactional ID) and epoch.
 
 A row is *outdated* if a discarded scan, a new scan, the old journal or the new journal mentions
 that name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the
@@ -13,16 +12,13 @@ For example, a segment has grown by records of the transactional ID ``pay`` with
 onwards, and uses ``covers`` to select the data from which it writes them again.
 """
 
-from collections import defaultdict
-from collections.abc import ItemsView, Iterable, Sequence
+from collections.abc import ItemsView, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.segment.text_column import Int64s, Mask
-from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.interfaces import RowBatch
 from inspect_db.offsets.offset_runs import OffsetRuns
 from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name
 
@@ -41,10 +37,17 @@ class LowestEpochs:
         """Add one name and epoch."""
         self._lowest[sql_name] = min(epoch, self._lowest.get(sql_name, SIGNED_MAX))
 
-    def add_columns(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> None:
-        """Add ``names[codes[i]]`` with ``epochs[i]`` for each ``i``."""
+    def add_runs(self, runs: OffsetRuns, old_run_count: int = 0) -> None:
+        """Add the transactions that occur in the scan of one segment.
+
+        ``runs`` are its ranges of consecutive offsets, each with one transactional ID and epoch. If
+        the scan resumed an earlier one, the first ``old_run_count`` runs already have their rows.
+        """
+        new_runs = slice(max(old_run_count - 1, 0), None)  # the last old run may have become longer
+        names = [kind.transactional_id for kind in runs.kinds]
+        codes = runs.kind[new_runs]
         lowest = np.full(len(names), SIGNED_MAX, np.int64)
-        np.minimum.at(lowest, codes, epochs)
+        np.minimum.at(lowest, codes, runs.epoch[new_runs])
         for code in np.flatnonzero(np.bincount(codes)).tolist():
             self.add(to_sql_name(names[code]), lowest.item(code))
 
@@ -55,27 +58,3 @@ class LowestEpochs:
         lowest = np.array([epoch or 0 for epoch in epoch_by_code], np.int64)
         covered: Mask = mentioned[codes] & (epochs >= lowest[codes])
         return covered
-
-
-class OutdatedRows:
-    """The outdated rows of transactional IDs, and those of the producers of each partition."""
-
-    def __init__(self) -> None:
-        self.transactions = LowestEpochs()
-        self.producers: defaultdict[PartitionKey, LowestEpochs] = defaultdict(LowestEpochs)
-
-    def add(self, runs: OffsetRuns, batches: Iterable[RowBatch], old_run_count: int = 0) -> None:
-        """Mark the transactions and producers that occur in the scan of one segment as outdated.
-
-        ``runs`` are its ranges of consecutive offsets, each with one transactional ID and epoch. If
-        the scan resumed an earlier one, the first ``old_run_count`` runs already have their rows.
-        """
-        new_runs = slice(max(old_run_count - 1, 0), None)  # the last old run may have become longer
-        names = [kind.transactional_id for kind in runs.kinds]
-        self.transactions.add_columns(names, runs.kind[new_runs], runs.epoch[new_runs])
-        for batch in batches:
-            if len(producer_runs := batch.producers):
-                lowest = self.producers[batch.segment.topic, batch.segment.partition]
-                lowest.add_columns(
-                    producer_runs.producers, producer_runs.producer, producer_runs.epoch
-                )

@@ -32,7 +32,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from inspect_db.load.bulk import insert_arrays, to_sql_names
 from inspect_db.load.scan.cache import Summary
-from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
+from inspect_db.load.tables.stale_rows import LowestEpochs
 from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
 from inspect_db.values import from_name, to_sql_name, to_sql_number
@@ -51,18 +51,17 @@ def load_transaction_partitions(
     states: Mapping[str, Transaction],
     plan: Plan,
     summaries: Mapping[str, Summary],
-    outdated: OutdatedRows | None,
+    outdated_epochs: LowestEpochs | None,
 ) -> None:
-    """Write the rows of all transactions, or replace only those that are ``outdated``.
+    """Write the rows of all transactions, or replace only those that are outdated.
 
     ``states`` has the last state of each ID in the journal. Only one partition is in memory at a
     time.
 
     ``summaries`` has the runs of each segment, by path. For ``build --update``,
-    ``outdated.transactions`` has the lowest epoch of each ID whose records have changed. The rows
+    ``outdated_epochs`` has the lowest epoch of each ID whose records have changed. The rows
     of that epoch and all higher ones are written again.
     """
-    outdated_epochs = None if outdated is None else outdated.transactions
     if outdated_epochs is not None:
         # The journal can change an outcome without any change in a log.
         for state in states.values():

@@ -32,7 +32,7 @@ from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.cache import Summary
 from inspect_db.load.tables.journal_history import read_transactions
 from inspect_db.load.tables.staged_records import StagedRecords
-from inspect_db.load.tables.stale_rows import OutdatedRows
+from inspect_db.load.tables.stale_rows import LowestEpochs
 from inspect_db.load.tables.transaction_partitions import load_transaction_partitions
 from inspect_db.load.writer import Row, Writer
 
@@ -55,7 +55,7 @@ def load_transactions(
     plan: Plan,
     summaries: Mapping[str, Summary],
     options: BuildOptions,
-    outdated: OutdatedRows | None,
+    outdated: LowestEpochs | None,
 ) -> None:
     """Write the journal and the records of its transactions."""
     journal = plan.journal

@@ -1,7 +1,6 @@
 """Describe what ``build --history`` has added from backups, for the overview and for single rows.
 
-A record from a backup has a negative ``file_id``, and no page of its own. Only databases of
-schema 13 can have *unconfirmed* ones, which a restore may have undone.
+A record from a backup has a negative ``file_id``, and no page of its own.
 """
 
 from collections.abc import Iterable
@@ -19,8 +18,7 @@ _MAX_GAPS: Final = 3
 #: A gap that ends within the oldest backup is only older than the backups, so it does not count.
 _GAPS_AFTER_A_BACKUP: Final = """
 select count(*) from history_gaps
-where unconfirmed
-   or not_after > (select min(last_record_at) from history_backups where outcome = 'used')
+where not_after > (select min(last_record_at) from history_backups where outcome = 'used')
 """
 
 
@@ -31,8 +29,8 @@ def describe_history(connection: SqlConnection) -> JsonObject | None:
     return asdict(summary) | {
         "latest_gaps": fetch_all(
             connection,
-            "select not_before, not_after, records, unconfirmed from history_gaps "
-            f"order by not_after desc nulls first, unconfirmed limit {_MAX_GAPS}",
+            "select not_before, not_after, records from history_gaps "
+            f"order by not_after desc nulls first limit {_MAX_GAPS}",
         ),
         "gaps_after_a_backup": fetch_int(connection, _GAPS_AFTER_A_BACKUP),
         "left_out_backups": fetch_all(

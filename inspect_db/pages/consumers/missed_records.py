@@ -48,19 +48,19 @@ _STEP_DIVISOR: Final = 500
 #: are numbered by revision, from ``low`` to ``high`` for each topic and epoch of the group. To be
 #: fast, the query reads only these two commits, and sums over their partitions:
 #: offsets = the number of commits; progress = the offset at ``high`` - the offset at ``low``.
-_HISTORY_SIZE: Final = """
+_HISTORY_SIZE: Final = expand("""
 with histories as (
     select topic, epoch, min(first_revision) as low, max(last_revision) as high,
         total(last_revision - first_revision + 1) as commits
-    from snapshot_runs where group_name = :group and not unconfirmed group by topic, epoch
+    from snapshot_runs where group_name = :group group by topic, epoch
 )
 select total(iif(revision = high, commits, 0)),
     total(committed_offset * ((revision = high) - (revision = low)))
 from histories as h
 cross join offset_history as o
     on (o.group_name, o.topic, o.epoch) = (:group, h.topic, h.epoch) and revision in (low, high)
-where not o.unconfirmed
-"""
+where @is_in_history(o.state)
+""")
 #: The steps among the latest 2,000 offsets that a group has committed for one topic in one epoch.
 _LATEST_STEPS: Final = expand("""
 select step from (
@@ -68,7 +68,7 @@ select step from (
         committed_offset - lag(committed_offset, 1, 0) over history as step
     from (
         select partition, revision, committed_offset from offset_history
-        where (group_name, topic, epoch) = (?, ?, ?) and @is_confirmed(state)
+        where (group_name, topic, epoch) = (?, ?, ?) and @is_in_history(state)
         order by revision desc
         limit 2000
     )

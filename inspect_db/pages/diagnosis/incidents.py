@@ -5,7 +5,7 @@ happened. Its *impact* is a table that counts the lost or redelivered records. N
 so this module looks up what the page can link to.
 
 An incident links to the *finding* (a problem that the startup check has reported) at its path and
-position, or else to that file. Such a link target has the key ``place``. Databases before schema 10
+position, or else to that file. Such a link target has the key ``place``. A migrated database can
 have only the sentence, which is searched for the path, position or message of each finding.
 """
 
@@ -18,7 +18,8 @@ from inspect_db.check.assessment import Assessment, Impact, Incident
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.incident import text
 from inspect_db.incident.verdict import assessment_json
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one
+from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.values import to_sql_name, to_sql_number
 
 #: SQL that tests whether the sentence ``?1`` contains the path ``f.path``, followed by ``{}``.
@@ -79,7 +80,7 @@ def describe_assessment(connection: SqlConnection, stored: Assessment | None) ->
     document = assessment_json(stored)
     del document["incomplete_transactions"]  # the pages of transactions have them
     if stored is not None:
-        has_paths = fetch_int(connection, "select schema_version from build") >= 10
+        has_paths = not is_unrecorded(connection, "incident paths")
         for entry, incident in zip(document["incidents"], stored.incidents, strict=True):
             entry["place"] = (
                 _find_location(connection, incident)
@@ -124,7 +125,7 @@ def _find_location(connection: SqlConnection, incident: Incident) -> JsonObject 
 def _search_sentence(connection: SqlConnection, sentence: str) -> JsonObject | None:
     """Find the finding that an incident quotes, or else the file that it mentions.
 
-    An older database stores only the sentence, which has the path, the position and the message.
+    The sentence has the path, the position and the message.
     """
     data = (sentence.encode("utf-8", "surrogateescape"),)
     # SQL that tests whether the sentence contains the beginning of the finding's message.

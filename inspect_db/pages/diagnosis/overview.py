@@ -18,7 +18,6 @@ from cursus.replay.release import CLEAN_BOOTSTRAP_HINT
 from cursus.replay.verdict_text import DOUBTFUL, HEADLINES
 from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
-from inspect_db.compat.advice import has_outdated_steps
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     FINDING_COLUMNS,
@@ -39,6 +38,7 @@ from inspect_db.pages.storage.inventory import HAS_MANIFEST_REPORT, list_strays
 from inspect_db.pages.storage.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 
@@ -91,8 +91,8 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         "release_hint": CLEAN_BOOTSTRAP_HINT if release.age == "older" else None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
-        # Are the stored recovery steps for the operator out of date?
-        "way_out_is_outdated": assessment is not None and has_outdated_steps(connection),
+        # Has a migration deleted the recovery steps for the operator, as out of date?
+        "way_out_is_outdated": is_unrecorded(connection, "recovery steps"),
         # The steps of a broker's startup, and what they would find and change.
         "steps": findings.summarize_steps(connection),
         "first_cause": _read_first_cause(connection),
@@ -165,7 +165,7 @@ def has_recovery_steps(connection: SqlConnection) -> bool:
     """Does the overview show recovery steps that are worth a link?"""
     assessment = read_assessment(connection)
     has_steps = bool(assessment and assessment.recovery_steps)
-    return has_steps and not _needs_only_a_start(assessment) and not has_outdated_steps(connection)
+    return has_steps and not _needs_only_a_start(assessment)
 
 
 def _needs_only_a_start(assessment: Assessment | None) -> bool:

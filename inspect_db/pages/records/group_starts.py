@@ -20,7 +20,7 @@ TABLES: Final = (
 )
 _COMMITS: Final = """from snapshots as s
     where (s.group_name, s.topic, s.epoch) = (?1, ?2, l.epoch)
-      and @is_confirmed(s.state)"""
+      and @is_in_history(s.state)"""
 #: Each member of a new group commits its own start, so the start can be in a later revision.
 #: ``earlier`` is how far the group had come in its earlier epochs. A group that was registered
 #: with offsets did not choose a start.

@@ -284,11 +284,10 @@ def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
     """
     conditions, values = [], []
     if selection.key is not None:
-        # Before schema 13, the key can be in the header. The subquery skips most records without
-        # looking that up, which is the slow part.
+        # The subquery skips most records without looking up their headers, which is the slow part.
         conditions.append(
             "and key = ?4 and position in (select position from _record_rows where file_id = ?1 "
-            "and position between ?2 and ?3 and coalesce(key = ?4, 1))"
+            "and position between ?2 and ?3 and key = ?4)"
         )
         values.append(selection.key)
     if selection.transaction is not None:

@@ -10,8 +10,9 @@ from itertools import pairwise
 from typing import Final
 
 from inspect_db.pages import JsonObject
-from inspect_db.pages.storage.behind_leader import Stretch, format_seconds
+from inspect_db.pages.storage.behind_leader import format_seconds
 from inspect_db.pages.storage.log_end import LogEnd, select_unusual
+from inspect_db.pages.stretch import Stretch
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 

@@ -242,7 +242,8 @@ def _list_partitions(connection: SqlConnection, topic: SqlName) -> list[Partitio
         partition.segments = fetch_rows(
             connection,
             Segment,
-            "segments where topic = ? and partition = ? "
+            "(select *, records - reachable_records as unreachable_records from segments) "
+            "where topic = ? and partition = ? "
             f"order by base_offset desc limit {_MAX_SEGMENTS}",
             (topic, to_sql_number(partition.partition)),
         )[::-1]

@@ -28,7 +28,8 @@ from cursus.layout import INTERNAL_TOPIC, parse_log_partition
 from cursus.replay.finding_limits import format_names
 from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, schema_objects
-from inspect_db.schema.coverage import coverage_of, why_no_staged_records
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
@@ -87,7 +88,7 @@ OLDER_SETTINGS: Final = (
     "an earlier inspect-db release built this database, so it does not include the access lists of "
     "topics, min_in_sync_replicas and retention_time. Build it again from the log directory."
 )
-#: Before schema 9, an ended epoch had no loss unless the next commit was lower, or was missing.
+#: A migrated database may have a loss of an ended epoch only if the next commit is lower or absent.
 #: This finds the groups for which ``offset_losses`` therefore lacks rows. ``_histories`` has a row
 #: for each group, topic and epoch with commits. Groups with two conflicting histories
 #: (``disputed``) never have losses. ``began_again`` marks a loss through a new registration.
@@ -138,8 +139,8 @@ def notes_on_query(
 
 
 def _has_older_frames(connection: SqlConnection) -> bool:
-    """Was the journal loaded before schema 7, which stores more about each frame?"""
-    return coverage_of(connection) is None and why_no_staged_records(connection) is not None
+    """Did the build record less about each frame of the journal than a new one does?"""
+    return coverage_of(connection) is None and is_unrecorded(connection, "staged records")
 
 
 def note_on_search(connection: SqlConnection, table: str, condition: str) -> str | None:
@@ -204,7 +205,7 @@ def notes_on_unread_folders(connection: SqlConnection) -> tuple[str, ...]:
 def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> tuple[str, ...]:
     """The note on rows of ``offset_losses`` that an earlier release did not store."""
     coverage = coverage_of(connection)
-    if _read_schema_version(connection) >= 9 or (
+    if not is_unrecorded(connection, "offset losses") or (
         coverage and "offset_losses" not in coverage.tables
     ):
         return ()
@@ -217,11 +218,6 @@ def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> 
         "query offset_history has the commits. For all rows, build it again from the log directory."
     )
     return (IncompleteNote(note),)
-
-
-def _read_schema_version(connection: SqlConnection) -> int:
-    ((version,),) = connection.execute("select schema_version from build").fetchall()
-    return int(version)
 
 
 def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
@@ -269,7 +265,7 @@ def notes_on_payload_column(connection: SqlConnection, table: str, scope: Scope)
 def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
     """The documented tables and views that a statement reads, by schema.
 
-    A deprecated view, or one that the user has added, stands for the tables that it reads.
+    A view that the user has added stands for the tables that it reads.
     """
     words = words_of(sql)
     documented = schema_objects().keys()
@@ -410,7 +406,11 @@ def _notes_on_omissions(connection: SqlConnection, words: list[str], scope: Scop
     if "offset_losses" in tables:
         yield from notes_on_older_losses(connection, scope.group)
     reads_settings = "topics" in tables and (has_star(words) or _NEWER_SETTINGS & {*words})
-    if reads_settings and _read_schema_version(connection) < 9 and not coverage_of(connection):
+    if (
+        reads_settings
+        and is_unrecorded(connection, "topic settings")
+        and not coverage_of(connection)
+    ):
         yield OLDER_SETTINGS
 
 

@@ -70,9 +70,7 @@ def _notes_on_row_limit(
     if not isinstance(limit, int):
         return ()
     count_limit = min(limit + _MAX_COUNTED, SIGNED_MAX)
-    # A deprecated form has the rows of the current query.
-    current = named_queries().get(query.name, query)
-    unlimited_sql = unlimited_sql or _ORDER_AND_LIMIT.sub("", current.sql)
+    unlimited_sql = unlimited_sql or _ORDER_AND_LIMIT.sub("", query.sql)
     sql = f"select count(*) from (select 1 from ({unlimited_sql}\n) limit :most)"
     ((total,),) = connection.execute(sql, {**values, "most": count_limit}).fetchall()
     if total <= limit:

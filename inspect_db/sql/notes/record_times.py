@@ -9,11 +9,11 @@ from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
+from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.notes.table_limits import IncompleteNote
 from inspect_db.sql.scope import LISTED
 from inspect_db.values import SqlValue, from_name
 
-_FIRST_SCHEMA: Final = 12
 _USE_COMMITS: Final = "The query offsets_at shows how far the groups had read at a given time."
 _OLDER_DATABASE: Final = (
     "an earlier inspect-db release built this database, so it has no times and no checksum states "
@@ -33,8 +33,7 @@ group by topic having untimed
 
 def _format_sql(sql: str, topic: SqlValue, schema: str) -> str:
     condition = "topic = :topic" if topic is not None else f"topic <> '{INTERNAL_TOPIC}'"
-    # Only a name without a schema finds the tables of :mod:`inspect_db.compat.in_place`.
-    return sql.format("" if schema == "main" else f'"{schema}".', condition)
+    return sql.format(f'"{schema}".', condition)
 
 
 def has_times(connection: SqlConnection, topic: SqlValue = None, schema: str = "main") -> bool:
@@ -67,9 +66,8 @@ def notes_on_untimed(
     partition: SqlValue = None,
 ) -> tuple[str, ...]:
     """The note on the records that a filter on the time leaves out, if there are any."""
-    built = connection.execute(f'select schema_version, records from "{schema}".build')
-    ((version, stored),) = built.fetchall()
-    if version < _FIRST_SCHEMA:
+    ((stored,),) = connection.execute(f'select records from "{schema}".build').fetchall()
+    if is_unrecorded(connection, "record times", schema):
         note = _OLDER_DATABASE
     elif stored != "all" or not (counts := _count_by_topic(connection, topic, schema, partition)):
         return ()  # a build without records has a note of its own
@@ -92,8 +90,7 @@ def notes_on_columns(
     """The note on a statement that reads these ``tables``, if it depends on what is absent."""
     applies = "appends" in tables or "_record_runs_by_second" in words
     if not applies and not tables.isdisjoint(RECORD_VIEWS) and {*SLOT_COLUMNS} & {*words}:
-        older = f'select 1 from "{schema}".build where schema_version < {_FIRST_SCHEMA}'
-        applies = may_filter_by_time(words) or connection.execute(older).fetchall()
+        applies = may_filter_by_time(words) or is_unrecorded(connection, "record times", schema)
     return notes_on_untimed(connection, topic, schema) if applies else ()
 
 

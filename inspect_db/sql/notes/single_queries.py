@@ -170,13 +170,13 @@ union all
 select group_name, null, null, last_epoch <= epoch_then or exists (
     select 1 from lifecycle_records
     where (group_name, epoch) = (absent.group_name, absent.epoch_then + 1) and written_at > :moment
-      and @is_confirmed(state)
+      and @is_in_history(state)
 )
 from (
     select group_name, max(epoch) as last_epoch, (
         select coalesce(max(epoch), 0) from lifecycle_records
         where group_name = l.group_name and written_at <= :moment
-          and @is_confirmed(state)
+          and @is_in_history(state)
     ) as epoch_then
     from group_lives as l
     where (:group is null or group_name = :group)

@@ -7,8 +7,7 @@ limits of the query that it shows. Damage is the subject of :mod:`inspect_db.sql
 A limit's SQL selects the affected groups or topics. It keeps to the :class:`Scope` that was asked
 about, whose fields are its parameters, and leaves out those for which the files rule a loss out.
 The SQL is in ``limits/``, in a file with the name of the limit. Files that begin with an underscore
-are parts that others include. ``{schema}`` stands for the name of the database, and ``{prefix}``
-for that name and a dot, or for nothing in the main database.
+are parts that others include. ``{schema}`` stands for the name of the database.
 
 A query that describes the files as they are, such as ``space``, has no limit although its tables
 have. ``tests/inspector/sql/test_one_rule.py`` lists every such difference with its reason.
@@ -184,10 +183,8 @@ def _select(connection: SqlConnection, sql: str, scope: Scope, schema: str) -> l
     """Return the rows that the SQL of a limit selects in ``scope``."""
     sql = sql if scope.group is None else require_group_filter(sql)
     values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
-    # Only a name without a schema finds the views of :mod:`inspect_db.compat.in_place`.
-    prefix = "" if schema == "main" else f'"{schema}".'
     try:
-        return list(connection.execute(sql.format(schema=schema, prefix=prefix), values))
+        return list(connection.execute(sql.format(schema=schema), values))
     except Exception as error:  # sqlite3 and apsw have no common error class
         if missing_evidence_message(error) is None:
             raise
@@ -261,16 +258,6 @@ _MISSING_ENDS_OF_EPOCHS: Final = Limit(
     sql=_read_sql("missing_ends_of_epochs"),
     text="the last commits before a deletion of group{s} {names} may be missing, because the "
     "backups have a gap at that time. See the table history_gaps.",
-    needs_backups=True,
-)
-#: Only a database of schema 13 can have such records.
-_UNCONFIRMED_RECORDS: Final = Limit(
-    tables=(*_MISSING_ENDS_OF_EPOCHS.tables, "lifecycle_records"),
-    queries=(*_MISSING_ENDS_OF_EPOCHS.queries, "never_received"),
-    sql=_read_sql("unconfirmed_records"),
-    text="summaries of epochs and losses ignore the unconfirmed records of group{s} {names}. An "
-    "earlier release has marked them so. Build the database again with `--history BACKUPS`.",
-    omits_rows=False,
     needs_backups=True,
 )
 UNDONE_COMMITS: Final = _RestoreLimit(
@@ -427,7 +414,6 @@ LIMITS: Final = (
     _MISSING_COMMITS_BEFORE_STALLS,
     _MISSING_EPOCHS,
     _MISSING_ENDS_OF_EPOCHS,
-    _UNCONFIRMED_RECORDS,
     REWRITTEN_JOURNAL,
     REMOVED_RECORDS,
     _REMOVED_APPLICATION_RECORDS,

@@ -55,7 +55,7 @@ def test_only_a_terminal_moves_the_committed_offset_forward(database, capsys):
     assert star == ["group_name", "topic", "epoch", "partition", "committed_offset", "committed_at"]
     run(words)
     for text in capsys.readouterr().out, run_on_screen(*words, "--csv").replace(",", " "):
-        assert read_heading(text)[-5:-2] == ["partition", "committed_offset", "committed_at"]
+        assert read_heading(text)[-4:-1] == ["partition", "committed_offset", "committed_at"]
 
 
 @pytest.mark.slow

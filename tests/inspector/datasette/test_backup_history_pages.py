@@ -49,7 +49,7 @@ def folder(tmp_path_factory):
     """A store with these hours, in which `shipping` makes no commit from 9 to 14:
 
     1 to 20    in the backup `first`, with the first epoch of the group `trial`
-    21 to 29   only in the backup `<second>`; `old.db` has them as unconfirmed, like 0.27.0
+    21 to 29   only in the backup `<second>`; in `old.db`, as migrated unconfirmed records
     30 to 32   in no backup
     33 to 36   in the log directory
     """
@@ -87,7 +87,7 @@ def folder(tmp_path_factory):
     inspect_db.build(shop.log_dir, folder / "alone.db", jobs=1)
     with closing(sqlite3.connect(shutil.copyfile(folder / "all.db", folder / "old.db"))) as old:
         old.executescript(
-            "update _consumer_records set state = 'unconfirmed' "
+            "update _consumer_records set state = 'deleted' "
             f"where file_id < 0 and committed_at >= '{stored_time(21 * HOUR)}'"
         )
     return folder
@@ -103,28 +103,25 @@ def read_text(page):
 
 
 def test_the_timeline_has_every_commit_with_its_backup(site, folder):
-    document = site.json(f"{OLD}/timeline.json?kind=commit&order=oldest")
+    document = site.json(f"{HOME}/timeline.json?kind=commit&order=oldest")
     first, second = str(folder / "first"), str(folder / "<second>")
     billing = [it for it in document["items"] if it["who"] == "billing"]
-    by_revision = {it["revision"]: (it["backup"], it["unconfirmed"]) for it in billing}
+    by_revision = {it["revision"]: it["backup"] for it in billing}
     assert document["items_total"] == 33 + 27 + 2
-    assert [by_revision[it] for it in (1, 19, 21)] == [(first, 0), (first, 0), (second, 1)]
-    assert sum(bar["unconfirmed"] for bar in document["histogram"]["bars"]) == 18
+    assert [by_revision[it] for it in (1, 19, 21)] == [first, first, second]
+    assert site.json(f"{OLD}/timeline.json?kind=commit")["items_total"] == 33 + 27 + 2 - 18
 
 
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
-        (
-            "who=billing",
-            "from backups, including 9 unconfirmed",
-        ),
-        ("who=billing&fold=off", "partition 0 at 290 unconfirmed from the backup <second>"),
+        ("who=billing", " from backups"),
+        ("who=billing&fold=off", "partition 0 at 290 from the backup <second>"),
         ("who=trial", "Group deleted trial orders epoch 2 from the backup first"),
     ],
 )
 def test_the_timeline_marks_what_backups_have_added(site, query, expected):
-    assert expected in read_text(site.page(f"{OLD}/timeline?{query}"))
+    assert expected in read_text(site.page(f"{HOME}/timeline?{query}"))
 
 
 def test_a_chunk_of_the_timeline_reads_only_its_own_commits(tmp_path, monkeypatch):
@@ -155,24 +152,22 @@ def test_the_page_of_a_group_names_the_backup_of_each_record(site, folder):
     revisions = {it["revision"]: it for it in epoch["revisions"]}
     assert [(revisions[it]["mark"], revisions[it]["backup"]) for it in (1, 29, 36)] == [
         ("backup", str(folder / "first")),
-        ("unconfirmed", str(folder / "<second>")),
+        ("not read", str(folder / "<second>")),
         ("counts", None),
     ]
-    # The change of a confirmed revision counts from the previous confirmed one.
-    assert [revisions[it]["items"][0]["change"] for it in (29, 33)] == [10, 130]
-    text = read_text(site.page(f"{OLD}/group/billing"))
-    assert "unconfirmed from the backup <second>" in text
+    assert [revisions[it]["items"][0]["change"] for it in (29, 33)] == [10, 40]
+    assert "from the backup <second>" in read_text(site.page(f"{OLD}/group/billing"))
     assert ">not read<" not in site.page(f"{HOME}/group/trial")
 
 
 @pytest.mark.parametrize(
     ("samples", "revisions"), [(160, [*range(1, 21), *range(33, 37)]), (3, [1, 12, 33, 36])]
 )
-def test_the_chart_of_a_group_leaves_out_unconfirmed_commits(site, monkeypatch, samples, revisions):
+def test_the_chart_of_a_group_leaves_out_deleted_commits(site, monkeypatch, samples, revisions):
     monkeypatch.setattr("inspect_db.pages.consumers.offset_history.SAMPLES", samples)
     points = site.json(f"{OLD}/group/billing.json")["timeline"]["points"]
     assert [it["revision"] for it in points] == revisions
-    assert [it["revision"] for it in points if it["follows_gap"] or it["unconfirmed"]] == [33]
+    assert [it["revision"] for it in points if it["follows_gap"]] == [33]
 
 
 def read_lines(site, group, query="", home=HOME):
@@ -180,10 +175,10 @@ def read_lines(site, group, query="", home=HOME):
     return next(it["lines"] for it in groups if it["group_name"] == group)
 
 
-def test_the_chart_of_a_topic_takes_nothing_from_unconfirmed_commits(site):
+def test_the_chart_of_a_topic_takes_nothing_from_deleted_commits(site):
     (line,) = read_lines(site, "billing", home=OLD)
     assert [it["revision"] for it in line["points"]] == [*range(1, 21), *range(33, 37)]
-    assert (line["unconfirmed"], line["outages"]) == (False, [])
+    assert line["outages"] == []
     measured = [it["at"] for it in line["lag"] + line["behind"]]
     assert min(measured) == stored_time(HOUR)
     assert [at for at in measured if stored_time(20 * HOUR) < at < stored_time(33 * HOUR)] == []
@@ -217,7 +212,7 @@ def test_a_pause_is_an_outage_only_if_records_waited(tmp_path, times, is_idle, o
     assert len(line["outages"]) == outages
 
 
-def test_unconfirmed_commits_are_no_witness_and_give_no_pace(folder):
+def test_deleted_commits_are_no_witness_and_give_no_pace(folder):
     with closing(sqlite3.connect(folder / "old.db")) as connection:
         history = History(connection, "billing", "orders", 1, 0)
         assert history.find_first_beyond(200).revision == 33
@@ -228,7 +223,7 @@ def test_the_overview_says_what_the_history_lacks(site, folder):
     history = site.json(f"{HOME}/overview.json")["backup_history"]
     assert history["complete_since"] == stored_time(33 * HOUR + 1)  # rounded up
     span = {"not_before": stored_time(29 * HOUR), "not_after": stored_time(33 * HOUR)}
-    assert history["latest_gaps"][0] == span | {"records": 6, "unconfirmed": 0}
+    assert history["latest_gaps"][0] == span | {"records": 6}
     text = read_text(site.page(HOME))
     assert "The history of groups is complete since 9 Sep 2026, 17:00:01" in text
     assert text.count("A missed backup causes") == 1
@@ -300,4 +295,4 @@ def test_a_denied_table_only_hides_the_backups(folder, table, page):
     text = read_text(site.page(f"{HOME}/{page}"))
     assert "second" not in text
     assert "History from backups" not in text
-    assert ("unconfirmed from a backup" in text) == (table == "files")
+    assert ("from a backup" in text) == (table == "files")

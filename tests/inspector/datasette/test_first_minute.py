@@ -101,19 +101,13 @@ def test_the_list_of_tables_has_each_once_and_begins_with_committed_records(shop
 
 
 @pytest.mark.slow
-def test_only_the_page_of_a_table_hides_deprecated_columns(shop):
+def test_the_page_of_a_table_begins_with_its_main_columns(shop):
     page = shop.page("/a/offset_revisions")
     assert headings(page)[:3] == ["group_name", "topic", "partition"]
-    assert "item_offset" not in headings(page)
     offsets = re.findall(r'<td class="col-committed_offset[^>]*>(\d+)', page)
     assert sorted(map(int, offsets)) == [10, 70, 100]
     assert "`" not in page.partition('class="wrapped-sql"')[0]
-    everything = html.unescape(re.search(r'href="([^"]*)" rel="nofollow">Show all', page)[1])
-    for address in (everything, "/a/offset_revisions?item_offset__gt=0"):
-        assert "item_offset" in headings(shop.page(address))
-    assert "item_offset" in shop.json("/a/offset_revisions.json")["columns"]
-    assert "item_offset" in shop.page("/a/offset_revisions.csv")
-    assert "storage_partitions" not in headings(shop.page("/a/topics/orders"))
+    assert headings(shop.page("/a/topics/orders"))[:2] == ["topic", "state"]
 
 
 def test_a_named_query_has_its_title_and_its_name(shop):
@@ -166,7 +160,7 @@ def test_the_page_of_a_topic_has_every_setting(shop):
     )
     # A new column of `topics` must be on the page too.
     definition = shop.json(f"{HOME}/topic/private.json")["definition"]
-    counts = {"topic", "segments"}
+    counts = {"topic", "segments", "partitions"}
     assert schema_objects()["topics"].columns.keys() - definition.keys() == counts
 
 

@@ -1,15 +1,12 @@
 """Pages fold the notes that do not change an answer, and show times to the second."""
 
 import re
-import sqlite3
 import subprocess
-from contextlib import closing
 from urllib.parse import urlencode
 
 import pytest
 from support import replaced_directories
 from support.browse_help import Site, site
-from support.stored_databases import STORED
 
 import inspect_db
 from inspect_db.datasette.filters import render_note
@@ -69,27 +66,3 @@ def test_a_time_is_shortened_unless_a_user_wrote_it(column, is_time):
     asked = urlencode({"sql": f"select '{TIME}' as {column}"})
     page = site("small-healthy").page(f"/small-healthy?{asked}")
     assert ('08:00:00<span class="fraction">.123456789</span>Z' in page) == is_time
-
-
-@pytest.mark.slow
-def test_unconfirmed_records_of_schema_13_call_for_a_new_build(tmp_path):
-    archive = STORED.parent / "0.27.0/history.tar.xz"
-    subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", tmp_path], check=True)
-    folder = tmp_path / "history"
-    with closing(sqlite3.connect(folder / "history.db")) as connection, connection:
-        connection.execute(
-            "update _consumer_records set state = 'unconfirmed' where state = 'backup'"
-        )
-
-    def list_notes(group):
-        with inspect_db.open(folder / "history.db") as database:
-            notes = database.query("group_lives", group=group).notes
-        return [note for note in notes if "unconfirmed" in note]
-
-    (note,) = list_notes("readers")
-    assert 'records of group "readers". ' in note
-    assert note.endswith("Build the database again with `--history BACKUPS`.")
-    assert list_notes("gone") == []
-    (folder / "history.db").unlink()  # it was built on another machine
-    inspect_db.build(folder / "logs", folder / "history.db", history=[folder / "backup"], jobs=1)
-    assert list_notes("readers") == []

@@ -88,7 +88,7 @@ def addresses(name, database, everything):
     paths += [f"/{name}/{it}" for it in ("query-journal_records.json", "staged_records")]
     paths += [f"/{name}/staged_records.json?_facet=key", f"/{name}/journal_frames?_size=1000"]
     tables = ["records", "committed_records", "staged_records"]
-    tables += hidden_tables() if everything else ("_record_rows", "_batches", "record_rows")
+    tables += hidden_tables() if everything else ("_record_rows", "_batches")
     return paths + [f"/{name}/{table}.csv?_size=1000" for table in tables]
 
 

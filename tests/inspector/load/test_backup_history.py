@@ -258,8 +258,6 @@ def test_a_missed_night_leaves_a_gap_and_the_commits_before_it_count(site):
     assert site.rows(BILLING) == commits("billing", 1, [*range(1, 6), *range(10, 31)])
     assert site.rows("select commits from group_lives where group_name = 'billing'") == [(26,)]
     assert site.rows("select sum(records) from history_gaps") == [(15,)]
-    for table in ("history_gaps", "history_backups", "events"):
-        assert site.rows(f"select distinct unconfirmed from {table}") == [(0,)]
     ((gap_end,),) = site.rows("select max(not_after) from history_gaps")
     with closing(sqlite3.connect(site.database)) as connection:
         assert summarize_history(connection).complete_since[:19] > gap_end

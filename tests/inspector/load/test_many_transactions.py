@@ -119,7 +119,7 @@ def test_each_transaction_has_its_outcome_and_offsets(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reduced_from", [1, sequences.MIN_RUNS_TO_MERGE])
-def test_sequences_are_counted_across_segments(reduced_from, tmp_path, monkeypatch) -> None:
+def test_sequences_are_united_across_segments(reduced_from, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(sequences, "MIN_RUNS_TO_MERGE", reduced_from)
     store, most = Store(tmp_path), 2**64 - 1
     for numbers in ([1, 2, 7], [8, 2, 3], [7, 8, 9, 12]):
@@ -129,10 +129,6 @@ def test_sequences_are_counted_across_segments(reduced_from, tmp_path, monkeypat
     stored = checkpoints.encode_producers({"pa": checkpoints.ProducerEntry(0, 14)})
     (store.log_dir / "t" / layout.producers_file_name(0)).write_bytes(stored)
     store.build()
-    assert rows(store.database, "select * from producer_runs") == [
-        ("t", 0, "pa", 0, 1, 12, 0, 9, 10, 2, 4),
-        ("t", 0, "pa", 1, str(most), str(most), 10, 11, 2, 0, 1),
-    ]
     assert rows(store.database, "select * from producer_gaps") == [
         ("t", 0, "pa", 0, 4, 6, 5, 2),
         ("t", 0, "pa", 0, 10, 11, 8, 9),
@@ -156,14 +152,11 @@ def test_an_update_does_not_write_old_transactions_again(busy: bool, tmp_path: P
     assert bool(built.changed) is busy
     with closing(sqlite3.connect(store.database)) as connection, connection:
         connection.execute("update transaction_partitions set written_records = 99")
-        connection.execute("update producer_runs set records = 99")
     store.append(0, *staged("a", 5, 1), marker("a", 5))
     store.journal(("a", 5, "committed"))
     assert bool(store.build(update=True).scanned > store.logs(0)[-1].stat().st_size / 2) is busy
     counts = [(99,)] * 4 + [(1,)] * 2
     assert rows(store.database, "select written_records from transaction_partitions") == counts
-    counts[4] = (1 if busy else 99,)
-    assert rows(store.database, "select records from producer_runs") == counts
 
 
 @pytest.mark.slow

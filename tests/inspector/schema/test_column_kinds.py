@@ -15,7 +15,7 @@ def test_every_documented_column_has_a_kind():
     missing = [
         f"{item.name}.{column}"
         for item in schema_objects().values()
-        for column in item.columns | item.deprecated
+        for column in item.columns
         if column_kind(column) is None
     ]
     assert not missing, f"no kind for {', '.join(missing)}. {ADVICE}"

@@ -23,7 +23,7 @@ def path(tmp_path_factory):
 
 
 @pytest.mark.parametrize("table", ["topics", "partitions", "segments", "committed_offsets"])
-def test_no_deprecated_query_hides_a_table(table, path):
+def test_a_table_of_a_report_is_read_by_its_name(table, path):
     with inspect_db.open(path) as database:
         assert {row["topic"] for row in database.query(table, topic="orders").dicts()} == {"orders"}
 

@@ -25,6 +25,7 @@ from inspect_db.cli.program import cli
 from inspect_db.datasette.filters import format_time
 from inspect_db.failure import Failure
 from inspect_db.files import dump
+from inspect_db.schema import schema_objects
 from inspect_db.sql.catalogue import named_queries
 
 PIECES = [
@@ -400,7 +401,9 @@ def test_a_table_is_asked_like_a_query(front_ends, front_end):
 def test_a_query_wins_over_a_table_and_a_wrong_column_is_refused(front_ends):
     with inspect_db.open(front_ends.path) as database:
         assert "position" not in database.query("staged_offsets").columns
-        assert "item_offset" not in database.query("offset_revisions", group="g").columns
         with pytest.raises(Failure, match="has no column 'topik'"):
             database.query("files", topik="t")
-    assert "item_offset" in front_ends.command("offset_revisions")[0][0]
+
+
+def test_a_program_gets_every_column_of_a_table(front_ends):
+    assert list(front_ends.command("topics")[0][0]) == list(schema_objects()["topics"].columns)

@@ -117,15 +117,3 @@ def test_every_format_has_the_same_rows(database, site, name):
         found[".csv"] = read_csv(site.page(url.format(".csv")), width)
         found["page"] = read_page(site.page(url.format("")))
     assert found == dict.fromkeys(found, as_texts(answer.rows, width))
-
-
-def test_deprecated_queries_and_columns_have_the_records_of_backups(database):
-    def read(name, group):
-        return json.loads(run_query(database, name, {"group": group}, "--json"))
-
-    commits = read("offset_history", "billing")
-    assert [it["revision"] for it in commits] == [1, 2, 3, *range(8, 33)]
-    assert [it["change"] for it in commits] == [None, 2, 2, 10, *[2] * 24]
-    assert commits[3]["backup"] == str(database.parent / "second")
-    (gap,) = read("revision_gaps", "billing")
-    assert (gap["after_revision"], gap["revision"]) == (3, 8)

@@ -31,6 +31,7 @@ def compacted():
         "type as ('group_registration'));"
         "create table group_lives (group_name, epoch, topic, state, commits, began, ended);"
         "create table findings (finding_id, code, detail);"
+        "create table history_backups (backup);"
         "create table files (topic, marker_bytes);"
         "create table initial_offsets (file_id, position, topic, revision)"
     )

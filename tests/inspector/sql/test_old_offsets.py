@@ -8,8 +8,6 @@ from support.stored_databases import recorded_json, stored_database
 from support.topic_epochs import World
 
 import inspect_db
-from inspect_db.db import digest
-from inspect_db.db.database import read_connection
 
 #: The groups and partitions of :func:`write_store`, with the expected ``possibly_skipped``.
 CASES = [
@@ -95,14 +93,12 @@ def test_only_an_old_offset_in_a_new_log_is_suspected(tmp_path):
     assert read_suspicions(tmp_path / "a.db") == sorted(CASES)
 
 
-def test_a_database_of_the_last_schema_gets_the_column_and_keeps_its_values():
+def test_a_database_of_schema_10_gets_the_column_and_keeps_its_values():
     path, recorded = stored_database(10, "old-offsets"), recorded_json(10, "old-offsets")
     assert read_suspicions(path) == sorted(CASES)
     with inspect_db.open(path) as database:
         rows = [list(row[:-1]) for row in database.query("offset_losses").rows]
     assert rows == recorded["queries"]["offset_losses"]["rows"]
-    with read_connection(str(path)) as connection:
-        assert digest.digest(connection) == recorded["digest"]
 
 
 def test_a_group_can_move_back_twice_from_the_same_offset(tmp_path):

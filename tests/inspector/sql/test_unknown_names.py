@@ -65,7 +65,7 @@ def find_notes(path, sql, **values):
         ("select * from topics join segments s using (topic) where s.topic = 'Orders'", [ORDERS]),
         ("with r as (select * from records) select * from r where topic = 'Orders'", [ORDERS]),
         ("select * from owners o join records r using (topic) where r.topic = 'Orders'", [ORDERS]),
-        ("select * from replayed_offsets where group_name = 'biling'", [BILLING]),
+        ("select * from _snapshot_chain where group_name = 'biling'", [BILLING]),
         (
             "select * from transactions where transactional_id = 'x'",
             ["the database has no transactional id 'x'"],

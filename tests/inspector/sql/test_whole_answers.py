@@ -13,7 +13,6 @@ import pytest
 from support.stored_databases import (
     OLDER,
     content,
-    recorded_json,
     stored_database,
     unpack_release,
 )
@@ -22,10 +21,7 @@ from support.topic_epochs import SECOND, World, run_random_actions
 import inspect_db
 from cursus import layout
 from cursus.formats.metadata import later_manifest, manifest
-from inspect_db.compat.unconverted import adapt_to_stored_schema
-from inspect_db.db.database import connect_as_stored, read_connection
 from inspect_db.schema import expand
-from inspect_db.sql.catalogue import named_queries
 
 
 @pytest.fixture
@@ -336,18 +332,6 @@ def test_an_older_database_says_what_it_lacks(schema, loss_count, write_acl, has
         assert lists.rows == [(write_acl,)]
         assert any("not include the access lists" in it for it in lists.notes) == has_notes
         assert not database.sql("select auth_policy from topics").notes
-
-
-def test_the_losses_of_schema_8_can_be_asked_without_conversion():
-    name = "offset-goes-backwards"
-    with (
-        read_connection(str(stored_database(8, name))) as connection,
-        connect_as_stored(connection) as old,
-    ):
-        sql, empty = adapt_to_stored_schema(old, named_queries()["offset_losses"].sql)
-        rows = [list(row[:10]) for row in old.execute(sql, {"group": None})]
-    assert empty == ["began_again", "explanation", "possibly_skipped", "repeated_at_most"]
-    assert rows == recorded_json(8, name)["queries"]["offset_losses"]["rows"]
 
 
 @pytest.mark.slow

@@ -1,5 +1,5 @@
 -- Can transactions have written to the topic? If the journal still has the first state of each ID,
--- it names all such topics. Before schema 7, it names only those whose records remain.
+-- it names all such topics. Without the staged records, it names only those whose records remain.
 (
     with ids as (
         select transactional_id, min(revision) as first
@@ -8,7 +8,9 @@
         group by transactional_id
     )
     select (
-        select max(first > 1) or count(*) and (select schema_version from "{schema}".build) < 7
+        select max(first > 1) or count(*) and exists (
+            select 1 from "{schema}"._unrecorded where subject = 'staged records'
+        )
         from ids
     ) or exists (
         select 1 from "{schema}".transaction_partitions

@@ -1,5 +1,52 @@
--- Schema 2 to 4. schema2.py defines the functions, renames each table that this script reads as
--- _old_NAME, and fills _reached, _log_ends, _unread and damage. Surplus columns are removed later.
+-- adds: build(first_cause records) files(modified_at changed_at) topics(declared_partitions
+-- adds: partitions_on_disk missing_partitions undeclared_partitions segments)
+-- adds: partitions(base_offset live_segments deleted_segments live_records unreachable_records
+-- adds: damaged_offsets) segments(state records record_bytes reachable_records reachable_bytes
+-- adds: payload_bytes largest_record keyed_records transactional_records control_records) damage
+-- adds: consumer_recovery consumer_records(type generation) lifecycle_records(written_at content)
+-- adds: snapshots snapshot_offsets initial_offsets(partition committed_offset)
+-- adds: historical_offsets(committed_offset) group_lives offset_losses
+-- adds: journal_frames(producer_epoch updated_at_written after_damage) transactions(producer_epoch
+-- adds: began_at began_at_written changed_at changed_at_written after_damage)
+-- adds: transaction_partitions(producer_epoch outcome written_records first_offset last_offset
+-- adds: staged_offsets) staged_offsets producers producer_gaps inventory offset_history events
+-- removes: build(records_mode) consumer_status(phase ready failure failure_code restored_groups
+-- removes: restored_offsets replayed_records registration_records offset_records orphan_records
+-- removes: corrupt_records) file_blocks(file_id block position length sha256) topics(directory
+-- removes: partitions storage_partitions) partitions(internal first_offset record_count
+-- removes: segment_count deleted_count damaged) segments(deleted record_count expected_next
+-- removes: missing_offsets unreachable_records) unreachable_runs(file_id position length records
+-- removes: first_offset last_offset) segment_sums(file_id records bytes payload_bytes largest_bytes
+-- removes: keyed transactional control unreachable) index_findings(index_finding_id file_id
+-- removes: position length code effect message) record_shapes(shape_id topic partition producer
+-- removes: epoch event_type schema_version transactional_id transaction_state transaction_marker
+-- removes: control_type control_version control_coordinator_epoch reachable) record_rows(file_id
+-- removes: position length shape_id record_offset sequence aggregate_version key payload_bytes
+-- removes: payload) kept_scans(file_id state) kept_batches(file_id batch data)
+-- removes: consumer_records(shape newer_version) lifecycle_records(length log_partition log_offset
+-- removes: timestamp canonical) offset_snapshots(file_id position length log_partition log_offset
+-- removes: state disposition code group_name topic epoch revision timestamp canonical
+-- removes: previous_revision revision_step) offset_snapshot_items(file_id position item_partition
+-- removes: item_offset previous_offset change) initial_offsets(item_partition item_offset)
+-- removes: historical_offsets(item_offset) replayed_groups(group_name state topic partition_count
+-- removes: epoch floor) replayed_revisions(group_name topic revision) replayed_offsets(group_name
+-- removes: topic partition committed_offset log_start log_end lag place outside_by)
+-- removes: journal_frames(epoch salvage) transactions(epoch created_at updated_at)
+-- removes: transaction_partitions(epoch open_records first_open_offset)
+-- removes: transaction_offsets(transactional_id item group_name topic partition item_offset
+-- removes: registration_epoch) producer_states(topic partition producer log_epoch log_sequence
+-- removes: checkpoint_epoch checkpoint_sequence effective_epoch effective_sequence)
+-- removes: producer_runs(topic partition producer epoch first_sequence last_sequence first_offset
+-- removes: last_offset records gaps duplicates) aggregate_gaps(length) offset_snapshots_by_group
+-- removes: aggregate_events recovered consumer_lag lifecycle_epochs offset_revisions
+-- removes: fenced_snapshots epoch_conflicts revision_conflicts dropped_partitions
+-- removes: orphan_directories declared_without_storage open_transactions persistence_unit cm_record
+-- removes: cm_item check_q1 check_q2 check_q3 cm_current cm_held check_q4 cm_live check_q8 check_q7
+-- removes: cm_state_item cm_chain check_q5 check_q6 check_q9 check_q10 check_q11 check_q12
+-- removes: offset_regressions
+
+-- schema2.py defines the functions, renames each table that this script reads as _old_NAME, and
+-- fills _reached, _log_ends, _unread and damage.
 
 alter table file_blocks rename to _file_blocks;
 alter table consumer_status rename to consumer_recovery;
@@ -7,6 +54,11 @@ alter table producer_states rename to producers;
 alter table record_rows rename to _record_rows;
 alter table _record_rows rename shape_id to header_id;
 alter table _record_rows add metadata any;
+
+-- Schema 2 stored every payload as a BLOB, which the JSON functions do not read as text.
+alter table _record_rows rename payload to blob_payload;
+alter table _record_rows add payload any;
+update _record_rows set payload = to_sql_name(blob_payload) where blob_payload is not null;
 
 create table _record_headers as
 select *, shape_id as header_id, topic as named_topic, partition as named_partition,
@@ -321,6 +373,15 @@ left join producers using (topic, partition, producer)
 where first_missing <= last_missing;
 
 drop view live_records;
-drop table kept_scans;
-drop table kept_batches;
-drop table index_findings;
+
+insert into _unrecorded values
+    ('formats', 'the formats of other brokers that schema 4 decodes'),
+    ('checks', 'the findings of the checks that came with schema 4'),
+    ('verdict', 'a verdict that has all problems'),
+    ('record metadata', 'the metadata of records'),
+    ('query backup_records', 'the metadata of records');
+
+insert into _unrecorded
+select 'query producer_gaps', 'the gaps of producers' from build where records <> 'all'
+union all
+select 'query transaction_outcomes', 'the outcomes of transactions' from build where records <> 'all';

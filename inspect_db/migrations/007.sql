@@ -1,4 +1,4 @@
--- Schema 6 to 7.
+-- adds: journal_frames(initialisation outcome topics) transactions(initialisation) staged_records
 
 -- The flag that marks an initialisation was stored only for the last frame of each ID. An
 -- initialisation begins an epoch, so the neighbours of most other frames show what they are. A frame
@@ -46,3 +46,43 @@ from marked as m;
 
 drop table journal_frames;
 alter table _marked_frames rename to journal_frames;
+
+-- The recovery steps of version 0.3.0 empty the directory before they restore anything.
+insert into _unrecorded
+select 'recovery steps', 'recovery steps that are safe to follow'
+from build
+where tool_version = '0.3.0' and exists (select 1 from way_out);
+
+delete from way_out where (select tool_version from build) = '0.3.0';
+
+-- So do its two pieces of advice for older storage, and only those have these words.
+create temp table safe_advice as
+select is_about_format,
+    iif(
+        is_about_format,
+        'Nothing converts this directory, so do not add, move or remove single files. Follow the '
+            || 'recovery steps that `inspect-db verdict` prints for the whole log directory. They '
+            || 'recover the records into a new directory, and then replace the old one.',
+        'Keep the file as it is. Follow the recovery steps that `inspect-db verdict` prints for the '
+            || 'whole log directory. If you have a backup, pass it with `--fill-from`.'
+    ) || ' Older storage needs a clean bootstrap, after its records are saved: see '
+        || 'docs/clean-bootstrap.md.' as advice
+from (select 0 as is_about_format union all select 1), build
+where schema_version = 6;
+
+update findings set action = advice from safe_advice
+where action glob '*clean bootstrap*' and is_about_format = (action glob '*bootstrap-plan*');
+
+update finding_codes set action = advice from safe_advice
+where action glob '*clean bootstrap*' and is_about_format = (action glob '*bootstrap-plan*');
+
+drop table safe_advice;
+
+-- Nothing is missing if the journal had no transactions. A watermark frame is not one.
+insert into _unrecorded
+select 'staged records', 'the records in the journal, and the topics of aborted transactions'
+where exists (select 1 from journal_frames where kind <> 'watermark');
+
+insert into _unrecorded values
+    ('formats', 'the formats of other brokers that schema 7 decodes'),
+    ('checks', 'the findings of the checks that came with schema 7');

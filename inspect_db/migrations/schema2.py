@@ -1,6 +1,6 @@
-"""Migrate a database from schema 2 to schema 4, for :mod:`inspect_db.compat.convert`.
+"""Prepare a database of schema 2 for ``004.sql``, the only script that needs more than SQL.
 
-Most of the migration is in ``from_2.sql``. This module first computes what that script needs and
+This module defines the functions of that script, and computes what the script needs and
 schema 2 did not store: the ranges of damaged offsets, and the number of records that each group has
 not read. It rebuilds the runs of consecutive offsets of each segment from the stored rows, because
 the log directory may be gone, and passes them to the code that a build uses
@@ -23,9 +23,9 @@ import numpy as np
 from cursus.formats import timestamps
 from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.verdicts import CAUSES
+from inspect_db.migrations.names import read_script
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
 from inspect_db.offsets.partition_offsets import LiveSegment, PartitionOffsets, analyse_offsets
-from inspect_db.schema import read_sql_script
 from inspect_db.values import (
     from_number,
     from_number_or_none,
@@ -34,7 +34,7 @@ from inspect_db.values import (
     to_sql_time,
 )
 
-#: The tables that this module fills for ``from_2.sql``. ``_reached`` has the part of each segment
+#: The tables that this module fills for ``004.sql``. ``_reached`` has the part of each segment
 #: that a broker can read.
 _WORK_TABLES: Final = """
 create table damage (topic, partition, kind, first_offset, last_offset, records);
@@ -89,12 +89,8 @@ order by 1
 """
 
 
-def convert(copy: apsw.Connection) -> None:
-    """Move the data of schema 2 into the tables of schema 4."""
-    for (view,) in _fetch_all(copy, "select name from sqlite_schema where type = 'view'"):
-        # Drop the views of schema 2 that no longer exist.
-        if re.fullmatch(r"check_q\d+|cm_[a-z_]+", view):
-            copy.execute(f"drop view {view}")
+def prepare(copy: apsw.Connection) -> None:
+    """Fill the work tables, define the functions, and rename the tables that are replaced."""
     copy.execute(_WORK_TABLES)
     for topic, partition, hwm, starts_at_zero, has_records in _fetch_all(copy, _PARTITIONS):
         _convert_partition(
@@ -105,29 +101,12 @@ def convert(copy: apsw.Connection) -> None:
         "long_time": _convert_time,
         "unix_time": lambda nanoseconds: to_sql_time(timestamps.from_unix_ns(nanoseconds)),
         "short_digest": _short_digest,
+        "to_sql_name": to_sql_name,
     }
     for name, function in functions.items():
         copy.create_scalar_function(name, function, 1, deterministic=True)
-    statements = read_sql_script("compat", "from_2.sql")
-    # The script reads each table that it replaces under the name ``_old_NAME``.
-    replaced_tables = sorted(set(re.findall(r"\b_old_([a-z_]+)", statements)))
-    for table in replaced_tables:
+    for table in sorted(set(re.findall(r"\b_old_([a-z_]+)", read_script(4)))):
         copy.execute(f"alter table {table} rename to _old_{table}")
-    copy.execute(statements)
-    for table in replaced_tables:
-        copy.execute(f"drop table _old_{table}")
-    if copy.execute("select payload_bytes from build").get:
-        # Schema 2 stored every payload as a BLOB, which the JSON functions do not read as text.
-        copy.create_scalar_function("to_sql_name", _convert_payload, 1, deterministic=True)
-        copy.execute(
-            "alter table _record_rows rename payload to blob_payload;"
-            "alter table _record_rows add payload any;"
-            "update _record_rows set payload = to_sql_name(blob_payload)"
-        )
-
-
-def _convert_payload(*values: Any) -> Any:
-    return None if values[0] is None else to_sql_name(values[0])
 
 
 def _fetch_all(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:

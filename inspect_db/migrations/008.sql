@@ -1,4 +1,4 @@
--- Schema 7 to 8.
+-- adds: orphan_contents
 
 -- Orphans were not compared with the live logs. Only the findings show the name in their records.
 create table orphan_contents as
@@ -24,3 +24,7 @@ select
 from topics as t
 where t.declared = 0 and t.segments > 0
   and not exists (select 1 from findings where code = 'manifest_missing_with_persisted_topics');
+
+insert into _unrecorded values
+    ('formats', 'the formats of other brokers that schema 8 decodes'),
+    ('checks', 'the findings of the checks that came with schema 8');

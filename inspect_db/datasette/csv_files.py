@@ -77,7 +77,7 @@ async def send_buffered(
                     on_truncated(lines)
                     raise _StopStream
                 file.write(body)
-                lines += 1
+                lines += body.count(b"\r\n")  # the line breaks in cells are escaped
 
         with suppress(_StopStream):
             await stream(buffer)

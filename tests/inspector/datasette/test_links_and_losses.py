@@ -4,6 +4,7 @@ import csv
 import html
 import io
 import re
+from urllib.parse import urlencode
 
 import httpx
 import pytest
@@ -83,6 +84,37 @@ def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
     assert "This list may be incomplete" in filtered
 
 
+def find_csv_address(page):
+    """Datasette 0.65 has a link, and 1.0 a form."""
+    if not (form := re.search(r'(?s)<form class="export-csv-form".*?</form>', page)):
+        return links(page)["CSV"]
+    fields = re.findall(r'type="hidden" name="([^"]+)" value="([^"]*)"', form[0])
+    return re.search(r'action="([^"]+\.csv)"', form[0])[1] + "?" + urlencode(fields)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
+def test_no_route_serves_or_offers_a_format_without_escapes(release, tmp_path):
+    path, port = help_.database_of(SMALL), free_port()
+    command = [*SERVE, path, "--host", "127.0.0.1", "--port", port]
+    routes = ["/broker{}?sql=select+1", "/broker/records{}", "/broker/files/1{}"]
+    routes += ["/broker/query-unread{}", *["/broker/-/query{}?sql=select+1"] * (release == "1.0")]
+    with (
+        running(command, port, tmp_path / "log", environment_of(release)) as root,
+        httpx.Client(base_url=root, timeout=60, trust_env=False, follow_redirects=True) as client,
+    ):
+        for route in routes:
+            answer = client.get(route.format(".tsv"))
+            assert (answer.status_code, "use .csv or .json" in answer.text) == (400, True), route
+            assert client.post(route.format(".tsv")).status_code == 405, route
+            assert "\t" not in client.get(route.format("%2Etsv")).text, route
+            assert client.get(route.format(".json")).status_code == 200, route
+            page = client.get(route.format("")).text
+            assert (".json" in page, ".tsv" in page) == (True, False), route
+        assert client.get("/broker.csv?sql=select+'%3D1%2B1'+as+a").text == "a\r\n'=1+1\r\n"
+        assert (client.get("/broker/-/schema.md").status_code == 200) == (release == "1.0")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
 def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
@@ -93,7 +125,7 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
         running(command, port, tmp_path / "log", environment_of(release)) as root,
         httpx.Client(base_url=root, timeout=60, trust_env=False) as client,
     ):
-        answer = client.get(links(client.get("/cursus/broker/records?_next=100").text)["CSV"])
+        answer = client.get(find_csv_address(client.get("/cursus/broker/records?_next=100").text))
     places = help_.rows(path, "select file_id, position from records")
     found = csv.DictReader(io.StringIO(answer.text))
     assert len(places) > 1000

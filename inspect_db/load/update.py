@@ -27,6 +27,7 @@ import shutil
 import threading
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -37,7 +38,6 @@ import apsw
 from cursus import __version__
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import SLOT
-from cursus.host.threads import FileThreads
 from cursus.replay.index_check import index_prefix
 from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
@@ -143,7 +143,7 @@ def copy_database(target: str, temp_path: str) -> Iterator[None]:
             copy.seek(0)
             copy.truncate()
             shutil.copyfileobj(source, copy, 1 << 20)
-    with FileThreads(1) as threads:
+    with ThreadPoolExecutor(1) as threads:
         sync = threads.submit(sync_file, temp_path)
         yield
     sync.result()  # Linux reports a failed write only once, so a later fsync would succeed
@@ -424,7 +424,7 @@ class _OldDatabase:
         """Add the point from which to continue to each segment that only had records appended."""
         rechecks = {it.file_id: self._find_recheck_position(cached, it) for cached, it in grown}
         # Most of the time of a small update goes into the digests, which do not hold the GIL.
-        threads = FileThreads(_DIGEST_THREADS)
+        threads = ThreadPoolExecutor(_DIGEST_THREADS)
         try:
             digests = [
                 threads.submit(self._verify_prefix, task.entry, cached.report.scan.end_position)

@@ -2,6 +2,8 @@
 
 A log is a *suspect* if the startup check has found damage in it, if it is shorter than its checksum
 file says, or if it is gone. Only a suspect is read again, to list its lost offsets.
+
+A checksum file has a *slot* for each record that the broker has written with a checksum.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -56,8 +58,10 @@ class ScannedLogs(NamedTuple):
 def _needs_scan(evidence: Evidence, ref: SegmentRef) -> bool:
     """Has the log checksums that do not prove it whole? The last one covers all earlier bytes."""
     with open_checksums(evidence, ref) as file:
-        if file is None or file.is_packed or not ref.size:
-            return file is not None
+        if file is None:
+            return False  # nothing could be repaired
+        if file.is_packed or not ref.size:
+            return True  # no single checksum can prove a compacted or empty log whole
         crc, position, buffer = 0, 0, memoryview(bytearray(min(ref.size, _CHUNK_BYTES)))
         with suppress(OSError), evidence.open(ref.path) as log:
             while count := log.pread_into(buffer, position):
@@ -79,31 +83,60 @@ class Suspect(NamedTuple):
 
 
 def list_suspects(evidence: Evidence, scanned: ScannedLogs) -> Iterator[Suspect]:
-    """Yield the suspects whose checksum files say what they were. No log is read."""
+    """Yield the suspects whose checksum files say what they were. No log is read.
+
+    Each checksum file is compared with its log. The first row that applies decides::
+
+        The log                                  What has happened                 Suspect
+        exists, and needed no scan               nothing                           no
+        is gone with its index, or renamed       retention or compaction           no
+        has markers that the checksums deny      compacted without its checksums   no
+        has a changed record, or a bad middle    corrupted or overwritten          yes, damaged
+        is gone, but its index is there          deleted by accident               yes, if short
+        is shorter than the checksums say        truncated or rolled back          yes
+        has a finding at its end                 its last records are unreadable   yes
+    """
     scans = {it.segment.path: it for it in scanned.scans}
-    changed = {it.path for it in scanned.changed}
+    changed_logs = {it.path for it in scanned.changed}
     marked_sizes = list_marked_sizes(evidence)
     for checksums in evidence.entries:
         if checksums.kind is not FileKind.SEGMENT_CHECKSUMS or checksums.type != "file":
             continue
-        missing = describe_missing_log(checksums)
-        if scan := scans.get(missing.path):
+        log = describe_missing_log(checksums)
+        if scan := scans.get(log.path):
             ref = scan.segment
-            is_damaged = ref.path in changed or _has_damage_before_end(scan)
-        elif _is_deleted_by_accident(evidence, missing):
-            ref, is_damaged = segment_ref(evidence, missing, active=False, gaps=True), False
+            is_damaged = ref.path in changed_logs or _has_damage_before_end(scan)
+        elif _is_deleted_by_accident(evidence, log):
+            ref, is_damaged = segment_ref(evidence, log, active=False, gaps=True), False
         else:
             continue
         with open_checksums(evidence, ref) as file:
-            # After another release or a crash in a compaction, it also has the removed records.
-            if file is None or marked_sizes.get(ref.path, {None}) != {file.packed_log_bytes}:
+            if file is None or not _agrees_with_markers(file, marked_sizes.get(ref.path)):
                 continue
-            if file.packed_log_bytes is not None:
-                is_short = ref.size < file.packed_log_bytes
-            else:
-                is_short = (scan.expected_next if scan else ref.base) < file.end_offset
-        if is_damaged or is_short or (scan and scan.findings):
+            is_short = _is_short(file, ref, scan)
+        has_findings = scan is not None and bool(scan.findings)
+        if is_damaged or is_short or has_findings:
             yield Suspect(ref, checksums, scan, file.is_packed, is_damaged)
+
+
+def _agrees_with_markers(file: ChecksumFile, marked_sizes: set[int | None] | None) -> bool:
+    """Do the checksums describe the log as its last compaction has left it, if it had one?
+
+    A compaction *packs* the checksum file, and states the log's new size there and in a marker.
+    They disagree after a crash in a compaction, or after one by a broker without checksums. The
+    file can then list records that were removed on purpose, and that must not come back.
+    """
+    if marked_sizes is None:
+        return not file.is_packed
+    return marked_sizes == {file.packed_log_bytes}
+
+
+def _is_short(file: ChecksumFile, ref: SegmentRef, scan: SegmentScan | None) -> bool:
+    """Does the log end before its checksums do? A log that is gone counts as empty."""
+    if file.packed_log_bytes is not None:
+        return ref.size < file.packed_log_bytes
+    end_offset = scan.expected_next if scan else ref.base
+    return end_offset < file.end_offset
 
 
 def list_marked_sizes(evidence: Evidence) -> dict[str, set[int | None]]:
@@ -129,6 +162,7 @@ def _is_deleted_by_accident(evidence: Evidence, log: Entry) -> bool:
 
 
 def _has_damage_before_end(scan: SegmentScan) -> bool:
+    """Is more wrong with a log than the bytes after its last readable record?"""
     return bool(scan.unreachable) or any(it.position != scan.end_position for it in scan.findings)
 
 
@@ -159,12 +193,24 @@ def has_resized_records(evidence: Evidence, suspect: Suspect) -> bool:
 
 
 class _IntactRun(NamedTuple):
-    """Adjacent intact records, from the offset ``first`` and the byte ``position`` on."""
+    """Adjacent intact records: offsets ``first`` to ``stop``, bytes ``position`` to ``end``.
+
+    Both ranges exclude their end.
+    """
 
     first: int
     stop: int
     position: int
     end: int
+
+
+class _Gap(NamedTuple):
+    """The offsets and bytes between two runs. ``end`` is ``None`` after the last run."""
+
+    first: int
+    stop: int
+    position: int
+    end: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,34 +227,69 @@ class LostRecords:
 
 
 def find_lost_records(evidence: Evidence, suspect: Suspect) -> LostRecords | None:
-    """Return the records that have a slot and are not intact in the log, if there are any."""
-    ref, scan = suspect.ref, suspect.scan
-    with open_checksums(evidence, ref) as file:
+    """Return the records that have a slot and are not intact in the log, if there are any.
+
+    They are the slots in the gaps around the runs of intact records::
+
+        slots         0 1 2 3 4 5 6 7
+        intact runs   0 1     4 5
+        gaps              2 3     6 7
+    """
+    pages: list[UInt64s] = []
+    gaps_with_loss: list[_Gap] = []
+    with open_checksums(evidence, suspect.ref) as file:
         if file is None:
             return None
-        runs = [_IntactRun(ref.base, ref.base, 0, 0)]
-        if scan and not (suspect.is_damaged or suspect.is_compacted):
-            runs.append(_IntactRun(ref.base, scan.expected_next, 0, scan.end_position))
-        elif scan:
-            evidence.scan(ref, lambda batch: runs.extend(_list_intact_runs(file, batch)))
-        pages: list[UInt64s] = []
-        start, end, (previous, *others) = 0, None, sorted(runs)
-        for run in (*others, None):
-            if lost := list(file.iter_offsets(previous.stop, run.first if run else MAX_OFFSET)):
-                start, end = start if pages else previous.end, run.position if run else None
+        runs = _find_intact_runs(evidence, suspect, file)
+        for gap in _list_gaps(suspect.ref.base, runs):
+            if lost := list(file.iter_offsets(gap.first, gap.stop)):
                 pages += lost
-            if run and run.stop > previous.stop:  # a stale sector can repeat earlier records
-                previous = run
-    return LostRecords(suspect, np.concatenate(pages), start, end) if pages else None
+                gaps_with_loss.append(gap)
+    if not pages:
+        return None
+    start, end = gaps_with_loss[0].position, gaps_with_loss[-1].end
+    return LostRecords(suspect, np.concatenate(pages), start, end)
+
+
+def _find_intact_runs(evidence: Evidence, suspect: Suspect, file: ChecksumFile) -> list[_IntactRun]:
+    """Return the runs of a log, in any order.
+
+    ::
+
+        The log                   Its intact records
+        is gone                   none
+        has only lost its end     all that the scan has read, so it is not read again
+        is damaged or compacted   those that match their slots
+    """
+    ref, scan = suspect.ref, suspect.scan
+    if scan is None:
+        return []
+    if not suspect.is_damaged and not suspect.is_compacted:
+        return [_IntactRun(ref.base, scan.expected_next, 0, scan.end_position)]
+    runs: list[_IntactRun] = []
+    evidence.scan(ref, lambda batch: runs.extend(_list_intact_runs(file, batch)))
+    return runs
+
+
+def _list_gaps(base: int, runs: Iterable[_IntactRun]) -> Iterator[_Gap]:
+    """Yield the gap before each run of a log, which can be empty, and the gap after the last."""
+    start_of_log = _IntactRun(base, base, 0, 0)
+    previous, *others = sorted([start_of_log, *runs])
+    for run in others:
+        yield _Gap(previous.stop, run.first, previous.end, run.position)
+        if run.stop > previous.stop:  # a stale sector can repeat earlier records
+            previous = run
+    yield _Gap(previous.stop, MAX_OFFSET, previous.end, end=None)
 
 
 def _list_intact_runs(file: ChecksumFile, batch: RecordBatch) -> Iterable[_IntactRun]:
+    """Return the runs of the records in a batch that match their slots."""
     if not len(batch) or batch.has_older_format:
         return ()
     data, starts, lengths, positions, offsets = batch.frames()
     ends = positions + lengths
     if file.confirms(data[starts[0] : starts[-1] + lengths[-1]], int(offsets[0]), len(batch)):
-        rows: Iterable[tuple[int, int]] = [(0, len(batch) - 1)]
+        rows: Iterable[tuple[int, int]] = [(0, len(batch) - 1)]  # one checksum proves them all
     else:
         slots = file.look_up(offsets)
         is_intact = slots.check(data, starts, lengths) == INTACT

@@ -120,7 +120,7 @@ class Offer(msgspec.Struct, frozen=True):
 
     @property
     def shown_command(self) -> str | None:
-        """The command for people. Released scripts expect ``command`` to commit no offsets."""
+        """The command for people. ``command`` commits no offsets, so a script can ask first."""
         return self.command_with_offsets or self.command
 
 
@@ -137,5 +137,5 @@ class Assessment(msgspec.Struct, frozen=True):
 
     @property
     def recovery_steps(self) -> tuple[Step, ...]:
-        """The steps for people. Released scripts rely on the ``owner`` step of ``way_out``."""
+        """The steps for people. In ``way_out``, a script can wait at the ``owner`` step."""
         return self.way_out_with_offsets or self.way_out

@@ -52,8 +52,7 @@ _SQL_WORDS: Final = (
     *("select", "from", "where", "group", "by", "order", "limit", "and", "or", "not"),
     *("null", "join", "left", "on", "as"),
 )
-#: Only white space and comments. With a possessive quantifier instead of the atomic group, Python
-#: before 3.11.5 would match an unclosed comment too.
+#: Only white space and comments.
 _NO_STATEMENT: Final = re.compile(r"(?>\s|--[^\r\n]*|/\*.*?\*/)*", re.DOTALL)
 #: The start of a parameter of ``.query``.
 _PARAMETER: Final = re.compile(r"(?<!\s)\s+(?P<flag>-p\s+)?(?P<name>\w+)=")

@@ -68,8 +68,7 @@ def replay_all(
     for scanned in segments.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
-    # An older release kept some lifecycle records in a migration file instead of the log.
-    # Add the lifecycle records from the migration file of an older release.
+    # An older upstream release kept some lifecycle records in a migration file instead of the log.
     replay.add_migrated_records(broker_result.migrated_records)
     return replace(replay.finish(), status=broker_result.status, failure=broker_result.failure)
 

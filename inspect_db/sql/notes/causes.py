@@ -203,7 +203,7 @@ def notes_on_unread_folders(connection: SqlConnection) -> tuple[str, ...]:
 
 
 def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> tuple[str, ...]:
-    """The note on rows of ``offset_losses`` that an earlier release did not store."""
+    """The note on rows of ``offset_losses`` that the build did not record."""
     coverage = coverage_of(connection)
     if not is_unrecorded(connection, "offset losses") or (
         coverage and "offset_losses" not in coverage.tables

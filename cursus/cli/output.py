@@ -71,7 +71,7 @@ def print_change(value: Any, as_json: bool, *sentences: str) -> None:
 
 
 def warn_no_effect(option: str, why: str) -> None:
-    """Warn that an option has no effect. An error would break scripts for earlier releases."""
+    """Warn that an option has no effect."""
     print_message(f"warning: {option} has no effect {why}")
 
 

@@ -233,11 +233,6 @@ def is_low_disk_refusal(error: CursusError) -> bool:
     return is_undecided and LOW_DISK_SPACE.fullmatch(error.fields.get("reason", "")) is not None
 
 
-def is_outcome_unknown(error: BaseException) -> bool:
-    """May the request have been executed?"""
-    return isinstance(error, OutcomeUnknown)
-
-
 def encoding_error(error: WireError) -> InvalidRequest:
     """Return the exception for a value that cannot be encoded. The request was not sent."""
     text = error.message

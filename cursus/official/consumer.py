@@ -15,8 +15,12 @@ from typing import Self
 from cursus.client import Assignment, CursusError, sync
 from cursus.official.async_consumer import consumer_options, message, offset_metadata
 from cursus.official.config import ConsumerConfig
-from cursus.official.connecting import connect_arguments, connect_sync, require_config
-from cursus.official.errors import to_official_error
+from cursus.official.connecting import (
+    connect_arguments,
+    connect_sync,
+    official_errors,
+    require_config,
+)
 from cursus.official.metrics import ClientMetrics
 from cursus.official.types import Message, TransactionalOffsetMetadata
 
@@ -70,9 +74,10 @@ class Consumer:
                 self.metrics.increment("cursus.consumer.messages.received")
                 yield message(record, consumer.inner)
                 self.metrics.increment("cursus.consumer.messages.processed")
-        except CursusError as error:
+        except CursusError:
             if not self._closed:
-                raise to_official_error(error, refusal_is_connection_error=True) from error
+                with official_errors(refusal_is_connection_error=True):
+                    raise
         finally:
             self._active_loops -= 1
             # close() may have left the client open for this loop, so the last loop closes it.

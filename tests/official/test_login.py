@@ -11,7 +11,7 @@ from cursus.testing import Broker
 
 
 @pytest.mark.slow
-def test_a_wrong_token_is_a_protocol_error_too(tmp_path):
+def test_a_wrong_token_is_a_protocol_error(tmp_path):
     user = {"principal": "shop", "token": "right", "permissions": ["topic.read"]}
     login = {"principal": "shop", "auth_token": "wrong"}
     with Broker(tmp_path, enable_sasl=True, sasl_users=[user]) as broker:
@@ -32,6 +32,6 @@ def test_a_wrong_token_is_a_protocol_error_too(tmp_path):
         ):
             with pytest.raises(cursus.ProtocolError) as error:
                 call()
-            assert isinstance(error.value, AuthenticationFailed)
+            assert isinstance(error.value.__cause__, AuthenticationFailed)
             assert error.value.code == "authentication_failed"
         assert isinstance(pickle.loads(pickle.dumps(error.value)), cursus.ProtocolError)

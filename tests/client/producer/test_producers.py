@@ -156,7 +156,7 @@ def test_sync_put_waits_for_a_full_buffer_and_flush_raises_buffer_full(client):
         began = time.monotonic()
         producer.put("t", "3".ljust(1000))
         assert time.monotonic() - began >= 0.9
-        with pytest.raises(NotAccepted) as caught:
+        with pytest.raises(RecordsLost) as caught:
             producer.flush()
     assert caught.value.code == "buffer_full"
     assert 3 not in numbers(client)

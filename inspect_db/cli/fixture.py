@@ -175,11 +175,14 @@ def check(directory: str, as_json: bool, update: bool) -> int:
         outcomes.append(outcome)
         if not as_json:
             _print_outcome(outcome)
-            if not (outcome.passed or update) and updating.can_update(folder):
+            if not (outcome.passed or update):
                 advice = f"inspect-db fixture check {quote(str(folder))} --update"
-                click.echo(f"  If the new results are right, run: {advice}")
+                if outcome.needs_upgrade:
+                    click.echo(f"  To upgrade the queries and keep their rows, run: {advice}")
+                elif updating.can_update(folder):
+                    click.echo(f"  If the new results are right, run: {advice}")
     failed = sum(not outcome.passed for outcome in outcomes)
-    updated = sum(bool(outcome.changes) for outcome in outcomes)
+    updated = sum(outcome.is_updated for outcome in outcomes)
     if as_json:
         counts = {"passed": len(outcomes) - failed, "failed": failed}
         if update:
@@ -197,7 +200,7 @@ def check(directory: str, as_json: bool, update: bool) -> int:
 
 def _print_outcome(outcome: Outcome) -> None:
     status = "passed" if outcome.passed else "FAILED"
-    if outcome.changes:
+    if outcome.is_updated:
         status = "updated"
     click.echo(f"{status}  {safe_text(outcome.name)}")
     for line in outcome.lines():

@@ -221,7 +221,7 @@ def test_every_object_and_column_has_a_comment() -> None:
             str(r[0]) for r in connection.execute(f"select name from pragma_table_xinfo('{name}')")
         ]
         item = objects[str(name)]
-        assert [it for it in columns if it not in item.deprecated] == list(item.columns), name
+        assert columns == list(item.columns), name
     connection.close()
 
 

@@ -74,8 +74,3 @@ def shares_free_space(path: str, other: str) -> bool:
         return at_path <= most + _POOL_TOLERANCE
     slack = min(_POOL_TOLERANCE, least // 100)
     return least - slack < at_path < most + slack
-
-
-def format_mib(size: int) -> str:
-    """Format a size in MiB for a message."""
-    return f"{size / (1 << 20):,.1f} MiB"

@@ -83,13 +83,3 @@ def call_in_background[Result](work: Callable[[], Result]) -> Future[Result]:
 
     Thread(target=run, daemon=True).start()
     return future
-
-
-FileThreads = ThreadPoolExecutor
-
-
-async def call_in_thread[Result](work: Callable[..., Result], *arguments: object) -> Result:
-    """Call ``asyncio.to_thread``."""
-    import asyncio
-
-    return await asyncio.to_thread(work, *arguments)

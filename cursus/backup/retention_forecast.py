@@ -13,8 +13,8 @@ from cursus.replay.openings import Write
 from cursus.replay.plan import Plan
 from cursus.replay.record_counts import count_in_oldest_segments, count_readable_records
 from cursus.replay.retention_rules import Segment
+from cursus.settings.logs import LogSettings, topic_settings
 from cursus.settings.table import SETTINGS, Config
-from cursus.storage.log_settings import LogSettings, topic_settings
 
 _NS_PER_MS: Final = 1_000_000
 

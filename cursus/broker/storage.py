@@ -45,6 +45,7 @@ from cursus.host.tasks import start_task
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
 from cursus.replay.retention_rules import ActiveLog
+from cursus.settings.logs import LogSettings, topic_settings
 from cursus.storage.blocking_lock import EngineLock
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.cut import Cut, Cuts
@@ -64,7 +65,6 @@ from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_files import take_lock
 from cursus.storage.log.partition_log import LogContext
 from cursus.storage.log.retention import RetentionResult, read_segment
-from cursus.storage.log_settings import LogSettings, topic_settings
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.journal_store import JournalStore
 from cursus.storage.metadata.manifest_store import ManifestStore

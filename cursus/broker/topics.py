@@ -25,13 +25,13 @@ from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import Decide, TransactionIndex
+from cursus.settings.logs import LogSettings, topic_settings
 from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log.read import NO_ENDS, SegmentEnd
 from cursus.storage.log.segment_files import PartitionPaths
-from cursus.storage.log_settings import LogSettings, topic_settings
 
 
 class Topics:

@@ -243,7 +243,7 @@ async def attempt_in_a_child(works):
     closing = {name: works.pop(name) for name in ("Storage.abandon", "close")}
 
     def leave_loop_and_attempt():
-        # After a fork from C, Python 3.12 and later still see the parent's loop and task
+        # After a fork from C, Python still sees the parent's loop and task
         # as running, and asyncio.run() would refuse before the engine is asked.
         if (loop := asyncio._get_running_loop()) is not None:
             asyncio.tasks._leave_task(loop, asyncio.current_task())

@@ -71,7 +71,7 @@ def _read_chain(context: ssl.SSLContext) -> list[_Validity]:
         for side in (client, server) * _HANDSHAKE_ROUNDS:
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-        # The public method needs Python 3.13, and does not decode the certificates.
+        # The public method does not decode the certificates.
         chain = []
         for item in client._sslobj.get_unverified_chain() or ():
             info = item.get_info()

@@ -24,11 +24,17 @@ def text_of(value: object) -> str:
 
 
 def aggregate_key_of(key: Key) -> str:
-    """Return the key of an aggregate.
+    """Return the key of an aggregate. Raises ``ValueError`` if it could have been stored two ways.
 
-    The official client formats it into its request, so an enum member becomes ``Kind.OPENED``.
+    The official client stores a member of ``class Kind(str, Enum)`` as ``Kind.OPENED``, and
+    ``cursus.client`` as its value. With the wrong text, an aggregate would seem to have no events.
     """
-    return str(key) if isinstance(key, Enum) else text_of(key)
+    if isinstance(key, Enum) and isinstance(key, str) and str(key) != key.value:
+        raise ValueError(
+            f"this enum member can be stored as {str(key)!r} or as {key.value!r}; pass str(key) "
+            "if cursus-client has created the aggregate, and otherwise key.value"
+        )
+    return text_of(key)
 
 
 class Acks(StrEnum):

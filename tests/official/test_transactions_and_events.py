@@ -7,6 +7,7 @@ import asyncio
 import gc
 import threading
 from collections.abc import Iterator
+from enum import Enum, StrEnum
 from pathlib import Path
 
 import pytest
@@ -140,3 +141,16 @@ def test_both_event_stores(client: sync.Client) -> None:
             assert await store.stream_version("a") == 2
 
     asyncio.run(main())
+
+
+def test_an_enum_key_with_two_possible_texts_is_refused(client: sync.Client) -> None:
+    mixed, plain = Enum("Kind", {"A": "a"}, type=str), StrEnum("Kind", {"B": "b"})
+    with EventStore([address(client)], "accounts", "teller") as store:
+        store.create_topic(1)
+        store.append("a", 1, Event("Opened", "{}"))
+        with pytest.raises(ValueError, match=r"'Kind\.A' or as 'a'"):
+            store.append(mixed.A, 1, Event("Opened", "{}"))
+        with pytest.raises(ValueError, match=r"'Kind\.A' or as 'a'"):
+            store.read_stream(mixed.A)
+        store.append(plain.B, 1, Event("Opened", "{}"))
+        assert [store.stream_version(key) for key in ("a", "Kind.A", "b")] == [1, 0, 1]

@@ -28,7 +28,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.catalogue.findings import FormatError
 from cursus.client import Client, Description, GroupStatus, InvalidRequest
-from cursus.client.client import encode_command
+from cursus.client.network.requests import encode_command
 from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP

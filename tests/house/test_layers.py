@@ -206,7 +206,7 @@ def test_imports_inside_replay_go_down_only() -> None:
 #: may import its own layer and those below.
 INSPECTOR_ORDER = (
     "failure values schema offsets",
-    "sources compat result_cells extras",
+    "sources migrations result_cells extras",
     "db",
     "check sql",
     "salvage",

@@ -172,7 +172,7 @@ class Pool[Task, Result]:
     def _receive(self, workers: list[Child], seconds: float | None) -> list[Job[Task, Result]]:
         """Read one reply from each worker that has sent one, and return the finished jobs."""
         self._hand_out_jobs()  # to new workers
-        finished = []
+        finished: list[Job[Task, Result]] = []
         for worker in wait_for_messages(workers, progress.INTERVAL if seconds is None else seconds):
             try:
                 reply: _Reply = worker.receive()

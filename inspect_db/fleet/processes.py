@@ -89,7 +89,10 @@ def main() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second one would interrupt the cleanup
         sys.exit(128 + signal.SIGTERM)
 
+    def work(task: Task, _advance: object) -> StatusLine:
+        return examine(task)
+
     collect_rarely()
     signal.signal(signal.SIGTERM, terminate)
-    serve(lambda task, _advance: examine(task), connect_to_parent(_GRACE_SECONDS))
+    serve(work, connect_to_parent(_GRACE_SECONDS))
     terminate()

@@ -88,18 +88,8 @@ class Step(msgspec.Struct, frozen=True):
 
     text: str
     command: str | None = None
-    owner: bool = False
-    without: str | None = None
-
-    @property
-    def restores_offsets(self) -> bool:
-        """The field ``owner``, which keeps its name for released programs."""
-        return self.owner
-
-    @property
-    def if_skipped(self) -> str | None:
-        """The field ``without``, which keeps its name for released programs."""
-        return self.without
+    restores_offsets: bool = msgspec.field(default=False, name="owner")
+    if_skipped: str | None = msgspec.field(default=None, name="without")
 
 
 class Offer(msgspec.Struct, frozen=True):

@@ -121,8 +121,8 @@ def to_rows(steps: Iterable[PlannedStep], *, commits_offsets: bool = False) -> t
         Step(
             compose_text(step),
             None if step.is_manual else step.command,
-            owner=step.kind == "offsets",
-            without=step.if_skipped,
+            restores_offsets=step.kind == "offsets",
+            if_skipped=step.if_skipped,
         )
         for step in steps
         if step.commits_offsets in {None, commits_offsets}

@@ -163,20 +163,27 @@ def _explain_failed_migration(path: str, reason: str) -> DatabaseFileError:
 
 
 class _Reader(apsw.Connection):
-    """A read-only connection that keeps the copies of older databases until it is closed."""
+    """A read-only connection that removes the copies of the older databases that it reads."""
 
     def __init__(self, path: str) -> None:
         file = ReadableFile(path)
         super().__init__(read_only_uri(file.get_path()), flags=_READ_ONLY)
-        #: The file of each schema.
-        self.files = {"main": file}
+        self._files: list[ReadableFile] = []
+        self.take_over(file)
         self.execute("pragma query_only = 1")
+
+    def take_over(self, file: ReadableFile) -> None:
+        """Remove the copy of an opened file as early as possible, so that no kill can leave it."""
+        if UNIX:
+            file.remove_copy()
+        else:  # Windows cannot remove an open file
+            self._files.append(file)
 
     def close(self, force: bool = False) -> None:
         try:
             super().close(force)
         finally:
-            for file in self.files.values():
+            for file in self._files:
                 file.remove_copy()
 
 
@@ -199,7 +206,7 @@ def attach_database(connection: apsw.Connection, schema: str, path: str) -> None
     if schema in connection.db_names():
         connection.execute(f'detach "{schema}"')
     connection.execute(f'attach ? as "{schema}"', (uri,))
-    connection.files[schema] = file  # the file that it replaces is collected
+    connection.take_over(file)
 
 
 def require_readable_version(path: str) -> int:

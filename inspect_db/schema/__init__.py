@@ -171,8 +171,6 @@ def empty_database() -> Iterator[apsw.Connection]:
 RECORD_VIEWS: Final = ("records", "committed_records")
 #: Their columns that come from the checksum files.
 SLOT_COLUMNS: Final = ("appended_at", "checksum_state")
-#: Goes as soon as the cases no longer import it.
-HISTORY_COLUMNS: Final = ("backup",)
 #: Views that act as tables, each with its primary key. They accept inserts, but their rows are
 #: stored in a compact (packed) form in internal tables.
 PACKED_TABLES: Final = {
@@ -211,7 +209,6 @@ class SchemaObject:
     name: str
     comment: str
     columns: dict[str, str]
-    deprecated: tuple[str, ...] = ()  # goes as soon as the cases no longer read it
 
     @property
     def summary(self) -> str:

@@ -1,8 +1,7 @@
-"""The temporary copy of an older database lasts as long as something reads it."""
+"""The temporary copy of an older database has keys and payloads, so no reader leaves it behind."""
 
 import gc
 import os
-import shutil
 import stat
 import subprocess
 import sys
@@ -10,7 +9,6 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from support import database_help
 from support.browse_help import Site
 from support.forks import Child
 from support.stored_databases import content
@@ -18,6 +16,7 @@ from support.stored_databases import content
 import inspect_db
 from inspect_db import models
 from inspect_db.db import database as database_files
+from inspect_db.load.migrate import migrate
 
 COUNT = "select count(*) from build"
 
@@ -42,37 +41,11 @@ def read(path):
         return database.sql(COUNT).rows
 
 
-def test_each_open_has_a_private_copy_until_it_is_closed(nights):
-    first, second = inspect_db.open(nights[0]), inspect_db.open(nights[0])
-    folders = [Path(tempfile.gettempdir(), name) for name in list_copies()]
-    modes = [[stat.S_IMODE(it.stat().st_mode) for it in (one, *one.iterdir())] for one in folders]
-    assert modes == [[0o700, 0o600]] * 2
-    first.close()
-    first.close()
-    assert (len(list_copies()), second.sql(COUNT).rows) == (1, [(1,)])
-    second.close()
-    assert list_copies() == []
-
-
-def test_a_connection_that_was_never_closed_keeps_no_copy(nights):
-    database_files.open_database(nights[0])
-    gc.collect()
-    assert list_copies() == []
-
-
-@pytest.mark.slow
-def test_a_program_that_closes_nothing_leaves_nothing(nights):
-    program = "import sys, inspect_db; database = inspect_db.open(sys.argv[1])"
-    environment = os.environ | {"TMPDIR": tempfile.gettempdir()}
-    subprocess.run([sys.executable, "-c", program, nights[0]], env=environment, check=True)
-    assert list_copies() == []
-
-
-def test_a_forked_child_leaves_the_copy_of_its_parent(nights):
-    with inspect_db.open(nights[0]) as database:
-        of_parent = list_copies()
-        with Child(lambda: database.close() or (read(nights[1]), list_copies())) as child:
-            assert child() == ([(1,)], of_parent)
+def test_the_copies_that_a_connection_reads_have_no_name(nights):
+    with inspect_db.open(nights[0], attached={"other": nights[1]}) as database:
+        assert database.query("backup_offsets", backup=nights[2]).columns
+        assert database.sql("select count(*) from build, other.build").rows == [(1,)]
+        assert list_copies() == []
 
 
 @pytest.mark.parametrize("is_large", [False, True])
@@ -89,9 +62,11 @@ def read_with(engine):
         return connection.exec_driver_sql(COUNT).all()
 
 
-def test_an_engine_keeps_its_copy_until_it_is_disposed_and_still_works_then(nights):
+def test_an_engine_keeps_a_private_copy_until_it_is_disposed_and_still_works_then(nights):
     engine = models.engine(nights[0])
-    assert (read_with(engine), len(list_copies())) == ([(1,)], 1)
+    (folder,) = Path(tempfile.gettempdir()).iterdir()
+    assert [stat.S_IMODE(it.stat().st_mode) for it in (folder, *folder.iterdir())] == [0o700, 0o600]
+    assert read_with(engine) == [(1,)]
     engine.dispose()
     assert list_copies() == []
     assert read_with(engine) == [(1,)]
@@ -105,14 +80,37 @@ def test_a_dropped_engine_keeps_no_copy(nights):
     assert list_copies() == []
 
 
+def test_a_forked_child_leaves_the_copy_of_its_parent(nights):
+    engine = models.engine(nights[0])
+    of_parent = list_copies()
+    with Child(lambda: engine.dispose() or list_copies()) as child:
+        assert child() == of_parent
+    engine.dispose()
+
+
+AT_EXIT = "from inspect_db import models; engine = models.engine(sys.argv[1]); count()"
+# Uvicorn ends the lifespan, and then dies of the signal without running ``atexit``.
+STOPPED_DATASETTE = """
+import asyncio
+from inspect_db.datasette import server
+datasette = server.instance(sys.argv[1], None)
+count()
+messages = asyncio.Queue()
+messages.put_nowait({"type": "lifespan.shutdown"})
+asyncio.run(datasette.app()({"type": "lifespan"}, messages.get, messages.put))
+os._exit(0)
+"""
+
+
 @pytest.mark.slow
-def test_the_copies_of_attached_databases_do_not_pile_up(nights):
-    with inspect_db.open(nights[0], attached={"other": nights[1]}) as database:
-        for _ in range(2):
-            database.query("backup_offsets", backup=nights[2])
-        assert len(list_copies()) == 3
-        assert database.sql("select count(*) from other.build").rows == [(1,)]
-    assert list_copies() == []
+@pytest.mark.parametrize("program", [AT_EXIT, STOPPED_DATASETTE], ids=["engine", "datasette"])
+def test_a_program_that_closes_nothing_leaves_nothing(program, nights):
+    count = """import glob, os, sys
+def count(): print(len(glob.glob(os.environ["TMPDIR"] + "/*/*.db")), flush=True)
+"""
+    environment = os.environ | {"TMPDIR": tempfile.gettempdir()}
+    command = [sys.executable, "-c", count + program, nights[0]]
+    assert (subprocess.check_output(command, env=environment), list_copies()) == (b"1\n", [])
 
 
 @pytest.mark.slow
@@ -120,7 +118,7 @@ def test_datasette_has_one_copy_of_each_database_until_it_is_replaced(nights):
     site = Site({"a": nights[0], "b": nights[1]})
     assert [site.rows(name, COUNT) for name in "ab"] == [[[1]]] * 2
     assert len(list_copies()) == 2
-    shutil.copyfile(database_help.database_of("offset-goes-backwards"), nights[2])
-    os.replace(nights[2], nights[0])
-    assert site.rows("a", "select schema_version > 14 from build") == [[1]]
+    migrate(nights[2], f"{nights[2]}.new")
+    os.replace(f"{nights[2]}.new", nights[0])
+    assert site.rows("a", COUNT) == [[1]]
     assert len(list_copies()) == 1

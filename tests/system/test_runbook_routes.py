@@ -14,6 +14,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 from server.running import accepts_clients, free_port, wait_for
 from support.broker_process import BrokerProcess
@@ -266,12 +267,12 @@ def test_the_advice_in_the_log_brings_back_deleted_segments(tmp_path, capsys):
     Path("broker.json").write_text(json.dumps(settings))
     capsys.readouterr()
     run(["verdict", "log", "--config=broker.json", "--fill-from=backup", "--json"])
-    steps = [Step(**step) for step in json.loads(capsys.readouterr().out)["way_out"]]
+    steps = msgspec.convert(json.loads(capsys.readouterr().out)["way_out"], list[Step])
     own = [step for step in steps if step.command and not step.command.startswith("systemctl")]
-    shell(*(step.command for step in own if not step.owner))
-    assert all(f":{broker.port} " in step.command for step in own if step.owner)
+    shell(*(step.command for step in own if not step.restores_offsets))
+    assert all(f":{broker.port} " in step.command for step in own if step.restores_offsets)
     with serving("log", broker=broker) as client:
-        shell(*(step.command for step in own if step.owner))
+        shell(*(step.command for step in own if step.restores_offsets))
         goes_on(client)
 
 

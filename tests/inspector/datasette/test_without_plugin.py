@@ -6,9 +6,10 @@ from contextlib import closing
 
 import pytest
 from support import database_help as help_
-from support.stored_databases import OLDER, SCHEMAS, stored_database
+from support.stored_databases import OLDER, stored_database
 
 from inspect_db.datasette import metadata
+from inspect_db.load.migrate import migrate
 
 
 def described(path):
@@ -17,22 +18,20 @@ def described(path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("schema", SCHEMAS)
-def test_every_query_runs_on_the_stored_schema(schema):
-    path = stored_database(schema, OLDER)
-    queries = described(path)["queries"]
-    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
+@pytest.mark.parametrize("schema", [2, 8, 14])
+def test_every_query_runs_on_a_migrated_database(schema, tmp_path):
+    migrate(str(stored_database(schema, OLDER)), str(tmp_path / "new.db"))
+    queries = described(tmp_path / "new.db")["queries"]
+    with closing(sqlite3.connect(f"file:{tmp_path}/new.db?mode=ro", uri=True)) as file:
+        del queries["query-journal_records"]  # schema 2 has not recorded them
         answers = {
             name: file.execute(it["sql"], dict.fromkeys(re.findall(r":(\w+)", it["sql"]), ""))
             for name, it in queries.items()
         }
         refused = {name for name, it in answers.items() if it.description[0][0] == "message"}
-        if schema >= 5:
-            assert refused.isdisjoint({"query-transaction_history", "query-group_lives"})
-            latest = file.execute("select at from events order by at desc limit 20").fetchall()
-            assert [row[:1] for row in answers["query-timeline"]] == latest != []
-            warned = "lacks initialisation" in queries["query-timeline"]["description_html"]
-            assert warned == (schema < 7)
+        assert refused == {"query-payload_search"}
+        latest = file.execute("select at from events order by at desc limit 20").fetchall()
+        assert [row[:1] for row in answers["query-timeline"]] == latest != []
 
 
 def test_the_descriptions_warn_of_filters_and_of_missing_notes():

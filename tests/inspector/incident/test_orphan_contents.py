@@ -11,6 +11,7 @@ from contextlib import closing
 import pytest
 from support.browse_help import Site
 from support.rides import FIRST, copy, verdict_document, zero
+from support.stored_databases import unpack_release
 from support.unchecked_stores import remove_checksums
 
 import inspect_db
@@ -205,22 +206,12 @@ def test_an_update_withdraws_the_proof_when_the_live_log_loses_records(logs):
 
 
 @pytest.mark.slow
-def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
-    copy(logs / "rides", logs / "spare")
-    path = build_database(logs)
-    with closing(sqlite3.connect(path)) as connection:
-        connection.executescript(
-            "drop table orphan_contents; pragma user_version = 7; "
-            "update build set schema_version = 7; "
-            # That release reported the records of a copy in their segments.
-            "update findings set file_id = (select max(file_id) from segments "
-            "where topic = 'spare') where code = 'record_identity_mismatch'"
-        )
+def test_a_database_of_an_earlier_release_says_unknown_and_why():
+    path = unpack_release("0.5.0") / "orphan.db"
     (row,) = run_query(path)
-    assert get_counts(row) == ("unknown", "rides", 30, None, None)
+    assert get_counts(row) == ("unknown", "parcels", 4, None, None)
     assert "earlier release" in row["reason"]
-    assert "unknown whether" in Site({"old": path}).page("/-/cursus/old/directory/spare")
-    assert query_orphans(logs, update=True)["spare"]["answer"] == "only a copy"
+    assert "unknown whether" in Site({"old": path}).page("/-/cursus/old/directory/forgotten")
 
 
 @pytest.mark.slow

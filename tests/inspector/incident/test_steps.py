@@ -60,7 +60,12 @@ def test_notes_are_ordered_by_their_roles():
     step = PlannedStep("offsets", "Do it.", "true", if_skipped="Or else.")
     step = step.with_notes("connection", "Log in.").with_notes("after", "", "It is slow.")
     assert to_rows([step.with_notes("before", "Ask.")]) == (
-        Step("Ask. Then do it. It is slow. Log in.", "true", owner=True, without="Or else."),
+        Step(
+            "Ask. Then do it. It is slow. Log in.",
+            "true",
+            restores_offsets=True,
+            if_skipped="Or else.",
+        ),
     )
 
 

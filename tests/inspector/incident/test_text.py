@@ -78,7 +78,7 @@ def test_the_total_agrees_with_a_lower_bound_from_other_files():
 
 
 def test_a_step_has_its_action_first_then_a_line_for_each_warning_and_then_its_command():
-    step = Step('Move "a. b". Run `x . y. z` first.', "true", without="Otherwise it stays.")
+    step = Step('Move "a. b". Run `x . y. z` first.', "true", if_skipped="Otherwise it stays.")
     assert list(text.format_assessment(Assessment(way_out=(step,)), everything=False))[1:] == [
         "Recovery steps",
         '  1. Move "a. b".',

@@ -315,7 +315,7 @@ def test_a_database_that_lacks_the_records_of_the_journal_says_so(shop, tmp_path
     assert "not counted" in ask("python", tmp_path / "a.db", None, "transaction_outcomes")[1]
     older = shutil.copyfile(shop / "bare.db", tmp_path / "older.db")
     with closing(sqlite3.connect(older)) as connection, connection:
-        connection.execute("update build set schema_version = 6")
+        connection.execute("insert into _unrecorded values ('staged records', '')")
     for query, parameters in {"records_of_key": {"key": "order"}, "timeline": {}}.items():
         assert "inspect-db release built" in ask("python", older, None, query, **parameters)[1]
 

@@ -11,11 +11,13 @@ from collections.abc import Callable
 import pytest
 from support.fixture_cases import FIXTURES
 from support.sampling import LARGE
+from support.special_facts import SPECIAL_FACTS
 
 from cursus.replay import verdict_text
 from inspect_db import fixtures
-from inspect_db.fixtures.result import CaseResult
+from inspect_db.fixtures.result import CaseResult, to_json_value
 from inspect_db.fixtures.runner import check
+from inspect_db.sources.cases.tree import enforce_file_modes
 
 
 def no_finding(*codes: str, **detail: object) -> Callable[[CaseResult], bool]:
@@ -123,6 +125,24 @@ def test_the_inspector_says_what_the_case_says(fixture: fixtures.Fixture) -> Non
     outcome = check(fixture.folder, MUST_NOT)
     assert not outcome.differences, "\n".join(outcome.differences)
     assert not outcome.unchecked_sentences
+
+
+@pytest.mark.parametrize(
+    "fixture",
+    [
+        pytest.param(it, marks=pytest.mark.slow if it.name.startswith(LARGE) else ())
+        for it in FIXTURES
+        if "special_facts" in it.case
+    ],
+    ids=lambda fixture: fixture.name,
+)
+def test_the_special_facts_hold(fixture: fixtures.Fixture, tmp_path) -> None:
+    expected = fixture.case["special_facts"]
+    log_dir = fixtures.materialise(fixture, tmp_path)
+    with enforce_file_modes():
+        result = CaseResult.of(fixture, log_dir)
+        found = {name: SPECIAL_FACTS[name](result, value) for name, value in expected.items()}
+    assert to_json_value(found) == to_json_value(expected)
 
 
 def test_there_are_fixtures() -> None:

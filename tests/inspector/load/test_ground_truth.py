@@ -227,6 +227,7 @@ def test_every_object_and_column_has_a_comment() -> None:
 
 def test_values_at_the_edge_survive_and_sort() -> None:
     facts = help_.FIXTURES["values-at-the-edge"].case["inspector"]["facts"]
+    special = help_.FIXTURES["values-at-the-edge"].case["special_facts"]
     path = help_.database_of("values-at-the-edge")
     edge = facts["groups"]["edge"]
     offsets = {
@@ -244,7 +245,7 @@ def test_values_at_the_edge_survive_and_sort() -> None:
         "select distinct revision from snapshots where group_name = 'edge' "
         f"and epoch = '{epoch}' order by revision",
     )
-    assert [str(from_number(row[0])) for row in order] == facts["revision_order_of_edge"]  # type: ignore[arg-type]
+    assert [str(from_number(row[0])) for row in order] == special["revision_order_of_edge"]  # type: ignore[arg-type]
     assert help_.rows(path, "select * from offset_losses") == []
     wide = facts["groups"]["wide"]
     assert help_.rows(
@@ -253,7 +254,7 @@ def test_values_at_the_edge_survive_and_sort() -> None:
 
 
 def test_hostile_names_survive() -> None:
-    facts = help_.FIXTURES["group-names-hostile"].case["inspector"]["facts"]
+    facts = help_.FIXTURES["group-names-hostile"].case["special_facts"]
     path = help_.database_of("group-names-hostile")
     offsets = {
         from_name(row[0]): row[1]  # type: ignore[arg-type]
@@ -269,7 +270,7 @@ def test_hostile_names_survive() -> None:
 
 
 def test_dispositions_of_a_group_met_newest_first() -> None:
-    facts = help_.FIXTURES["recreated-group-wrong-order"].case["inspector"]["facts"]
+    facts = help_.FIXTURES["recreated-group-wrong-order"].case["special_facts"]
     path = help_.database_of("recreated-group-wrong-order")
     for want in facts["dispositions"]:
         assert help_.rows(

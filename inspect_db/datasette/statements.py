@@ -133,9 +133,10 @@ def run_statement(
     # and that thread would have to wait for the next query of this connection.
     with closing(connection.execute(statement.sql, values)) as cursor:
         rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
-        if request is not None and request.csv and not request.query:
-            rows = list(map(_as_text, rows))
+        # Datasette 1.0 converts the rows to its own class, but only if the first one needs that.
         results = Results(rows, truncated, cursor.description)
+        if request is not None and request.csv and not request.query:
+            results.rows = list(map(_as_text, results.rows))
         return _restore_column_names(statement, results, keyed=options.keyed)
 
 

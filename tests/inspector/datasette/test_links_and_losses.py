@@ -112,6 +112,9 @@ def test_no_route_serves_or_offers_a_format_without_escapes(release, tmp_path):
             page = client.get(route.format("")).text
             assert (".json" in page, ".tsv" in page) == (True, False), route
         assert client.get("/broker.csv?sql=select+'%3D1%2B1'+as+a").text == "a\r\n'=1+1\r\n"
+        # Only the first rows have a blob.
+        files = client.get("/broker/files.csv?_sort_desc=content&_size=max")
+        assert len(files.text.splitlines()) - 1 == len(help_.rows(path, "select 1 from files"))
         assert (client.get("/broker/-/schema.md").status_code == 200) == (release == "1.0")
 
 

@@ -150,7 +150,7 @@ def test_no_address_shows_what_is_denied(release, everything, database, tmp_path
             "/-/cursus/no_way_out/findings": 200,
             "/no_way_out/way_out_with_offsets.json": 403,
             "/-/cursus/no_new_steps/overview.json": 200,
-            "/no_records/query-segments": 200,
+            "/no_records/query-segment_seams": 200,
             "/no_records/files.json": 200,
             "/no_records/_batches.json": 403,
             "/no_records/staged_records": 403,

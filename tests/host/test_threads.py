@@ -25,7 +25,8 @@ def test_the_first_error_stops_the_long_calls_and_no_further_one_begins():
         if number == 2:
             raise OSError("the first")
         assert stop.wait(60)
-        raise InterruptedError
+        if number == 0:
+            raise InterruptedError
 
     with pytest.raises(OSError, match="the first"):
         for_each_file(work, range(1000), stop=stop)

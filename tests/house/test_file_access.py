@@ -38,7 +38,6 @@ OTHER_FILES = {
     "inspect_db/sources/cases/case.py": "the folders of cases",
     "inspect_db/sources/cases/unpack.py": "the files of a case",
     "inspect_db/fixtures/pack.py": "the case that is being written",
-    "inspect_db/fixtures/legacy_facts.py": "the copy of a case",
     "inspect_db/fixtures/oracle.py": "its own copies of the files",
     "inspect_db/fleet/exports.py": "the folder of exports",
     "inspect_db/fleet/query.py": "the folder of exports",

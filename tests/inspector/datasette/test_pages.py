@@ -364,13 +364,13 @@ def test_conflicting_and_fenced_records_are_marked() -> None:
 def test_hostile_names_have_pages() -> None:
     """Whatever a name is, its page is found by the link, and says the name."""
     name = "group-names-hostile"
-    known = case(name)["inspector"]["facts"]["committed_offset_of_name"]
+    known = case(name)["special_facts"]["committed_offset_of_name"]
     browser = site(name)
     names = [
         from_name(row[0])
         for row in help_.rows(help_.database_of(name), "select group_name from consumer_groups")
     ]  # type: ignore[arg-type]
-    assert len(names) == case(name)["inspector"]["facts"]["group_count"]
+    assert len(names) == case(name)["special_facts"]["group_count"]
     first = browser.page(f"{home(name)}/groups")
     for group in names:
         link = f"{home(name)}/group/{part(group)}"

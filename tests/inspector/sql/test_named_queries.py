@@ -273,7 +273,7 @@ def checkpoints_behind_or_not_there() -> Rows:
 def snapshots_of_an_older_life() -> Rows:
     return [
         (item["disposition"],)
-        for item in facts("recreated-group-wrong-order")["dispositions"]
+        for item in case("recreated-group-wrong-order")["special_facts"]["dispositions"]
         if item["disposition"] == "snapshot_fenced_epoch"
     ]
 

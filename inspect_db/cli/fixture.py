@@ -148,7 +148,8 @@ def check(directory: str, as_json: bool, update: bool) -> int:
     have reviewed it.
 
     With --update, an updated case counts as passed. A draft is never updated, and neither is a case
-    whose stored files were edited or lost.
+    whose stored files were edited or lost. If a query of a case reads something that has been
+    deleted, --update only upgrades the queries, and keeps their rows.
 
     \b
     Examples:

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,10 @@ from cursus.cli.output import (
     write_lines,
 )
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
-
-if TYPE_CHECKING:
-    from cursus.client import Client, History
+lazy from cursus.client import Client, EventStore, History, VersionConflict
+lazy from cursus.console.display import safe_text
+lazy from cursus.formats.recovery.jsonl import to_json_data
+lazy from cursus.wire.frame import MAX_PAYLOAD_BYTES
 
 _VERSION = click.IntRange(1, 2**64 - 1)
 
@@ -44,8 +45,6 @@ def _read_value(argument: str) -> bytes:
     """Return the bytes of an argument. ``-`` stands for stdin without its last line break."""
     if argument != "-":
         return os.fsencode(argument)
-    from cursus.wire.frame import MAX_PAYLOAD_BYTES
-
     data = sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
     if len(data) > MAX_PAYLOAD_BYTES:
         raise click.ClickException(f"the input has more than {MAX_PAYLOAD_BYTES:,} bytes")
@@ -97,8 +96,6 @@ def append(
     data = _read_value(value)
 
     async def work(client: Client) -> int:
-        from cursus.client import EventStore, VersionConflict
-
         store = EventStore(client, topic)
         try:
             appended = await store.append(
@@ -140,8 +137,6 @@ def read(
     """
 
     async def work(client: Client) -> None:
-        from cursus.client import EventStore
-
         history = await EventStore(client, topic).read(key, first, snapshot=not no_snapshot)
         if as_json:
             print_result(_history_to_json(history), as_json=True)
@@ -157,8 +152,6 @@ def read(
 
 def _history_to_json(history: History) -> dict[str, object]:
     """Return a history as JSON. Bytes become text, or Base64 if they are not UTF-8."""
-    from cursus.formats.recovery.jsonl import to_json_data
-
     latest = history.snapshot
     snapshot = (
         None if latest is None else {"version": latest.version, "value": to_json_data(latest.value)}
@@ -180,7 +173,6 @@ def _history_to_json(history: History) -> dict[str, object]:
 
 def _history_to_rows(history: History) -> list[list[object]]:
     """Return one row for each line. Values are escaped, because they can contain line breaks."""
-    from cursus.console.display import safe_text
 
     def format_value(value: bytes, *, is_payload: bool = True) -> str:
         if sys.stdout.isatty():
@@ -212,8 +204,6 @@ def version(topic: str, key: str, target: Target) -> None:
     """
 
     async def work(client: Client) -> None:
-        from cursus.client import EventStore
-
         print_result(await EventStore(client, topic).version(key), as_json=False)
 
     run_with_client(target, work)
@@ -249,8 +239,6 @@ def snapshot(
     data = None if value is None else _read_value(value)
 
     async def work(client: Client) -> int:
-        from cursus.client import EventStore
-
         store = EventStore(client, topic)
         if data is not None and version is not None:
             await store.save_snapshot(key, data, version=version)

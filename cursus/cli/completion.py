@@ -3,9 +3,13 @@
 import os
 import socket
 from typing import Any, Final
+lazy import asyncio
+lazy import logging
 
 import click
 from click.shell_completion import get_completion_class
+
+lazy from cursus.cli.target import resolve_target
 
 #: Maximum time in seconds to wait for a list of names.
 _TIMEOUT_SECONDS: Final = 0.1
@@ -50,11 +54,6 @@ def _fetch_names(client_method: str, prefix: str) -> list[str]:
     try:
         host, _, port = (os.environ.get("CURSUS_BROKER") or "localhost:9000").rpartition(":")
         socket.create_connection((host, int(port)), _TIMEOUT_SECONDS).close()
-        import asyncio
-        import logging
-
-        from cursus.cli.target import resolve_target
-
         logging.disable()
         target = resolve_target(
             options={}, profile=None, timeout=_TIMEOUT_SECONDS, environment=os.environ

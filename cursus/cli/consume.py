@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import click
 
@@ -38,9 +38,9 @@ from cursus.cli.times import (
 )
 from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
-
-if TYPE_CHECKING:
-    from cursus.client import Client, Consumer, Record
+lazy from cursus.client import Client, Consumer, Record
+lazy from cursus.client.consumer.warnings import describe_other_members
+lazy from cursus.formats.recovery.jsonl import RecordLine, encode, to_json_data
 
 _FIELDS: Final = (
     "topic",
@@ -103,8 +103,6 @@ def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
 
 
 def _encode_json_line(record: Record) -> bytes:
-    from cursus.formats.recovery.jsonl import RecordLine, encode, to_json_data
-
     return encode(
         RecordLine(
             to_json_data(record.value),
@@ -261,9 +259,6 @@ def consume(
     format_record = make_formatter(jsonl, template)
 
     async def work(client: Client) -> int:
-        from cursus.client import Consumer
-        from cursus.client.consumer.warnings import describe_other_members
-
         initial_offsets: Literal["earliest", "latest"] | Mapping[int, int]
         if group is not None:
             initial_offsets = await _choose_group_start(client, topic, group, start)

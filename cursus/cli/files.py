@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import click
 
+lazy from cursus.console.display import safe_text
+lazy from cursus.host.user_files import read_limited
+
 
 def read_file[Value](name: str, decode: Callable[[bytes], Value], advice: str = "") -> Value:
     """Decode the file, or end the command with the name of the file and the cause."""
-    from cursus.console.display import safe_text
-    from cursus.host.user_files import read_limited
-
     try:
         return decode(read_limited(name))
     except (OSError, ValueError) as error:

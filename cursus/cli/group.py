@@ -1,7 +1,6 @@
 """``cursus group``: list, describe and register consumer groups."""
 
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,9 +18,8 @@ from cursus.cli.output import (
 )
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.formats.topic_pattern import is_pattern
-
-if TYPE_CHECKING:
-    from cursus.client import Client
+lazy from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound, PermissionDenied
+lazy from cursus.formats.recovery.expectations import decode
 
 
 @click.group(cls=Group)
@@ -102,9 +100,6 @@ def register(
 
 async def _register_from_file(client: Client, file: str) -> int:
     """Register the groups of an ``expected.json``, and return the exit code."""
-    from cursus.client import BrokerFailed, InvalidRequest, NotFound, PermissionDenied
-    from cursus.formats.recovery.expectations import decode
-
     status = 0
     existing = await client.groups()
     for item in read_file(file, decode).groups:

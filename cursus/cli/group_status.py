@@ -1,18 +1,17 @@
 """Look up consumer groups, and the topics that they read."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from cursus.formats.topic_pattern import is_pattern, topic_matches
-
-if TYPE_CHECKING:
-    from cursus.client import Client, GroupStatus
+lazy from cursus.client import Client, CursusError, GroupStatus, NotFound
+lazy from cursus.client.network import responses
+lazy from cursus.client.network.requests import run_pipelined
+lazy from cursus.layout import INTERNAL_TOPIC
+lazy from cursus.wire.frame import Command
 
 
 async def fetch_group(client: Client, name: str) -> GroupStatus:
     """Like ``Client.group``, but its ``NotFound`` has the name as a field, for a suggestion."""
-    from cursus.client import NotFound
-
     try:
         return await client.group(name)
     except NotFound as error:
@@ -22,10 +21,6 @@ async def fetch_group(client: Client, name: str) -> GroupStatus:
 
 async def fetch_groups(client: Client, names: Sequence[str]) -> list[GroupStatus]:
     """Return the status of each listed group, unless it has been deleted in the meantime."""
-    from cursus.client import CursusError
-    from cursus.client.network import responses
-    from cursus.client.network.requests import run_pipelined
-    from cursus.wire.frame import Command
 
     async def fetch(name: str) -> GroupStatus | None:
         try:  # Client.group would list all groups again
@@ -46,6 +41,4 @@ async def list_matching_topics(client: Client, pattern: str) -> list[str]:
 
 def select_topics(pattern: str, topics: Iterable[str]) -> list[str]:
     """Return those of the topics that a group on this pattern reads."""
-    from cursus.layout import INTERNAL_TOPIC
-
     return [name for name in topics if name != INTERNAL_TOPIC and topic_matches(pattern, name)]

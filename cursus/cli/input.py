@@ -5,10 +5,9 @@ import os
 import select
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from cursus.client import Extras
+lazy from cursus.client import Extras
 
 #: One record to send: value, key, topic, partition and optional fields. Only JSON lines have the
 #: last three. A plain tuple is used for speed.

@@ -11,7 +11,7 @@ committed offset is still beyond the end of its log, there is a warning, and the
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from cursus.cli.group_status import fetch_group, fetch_groups, select_topics
 from cursus.cli.output import confirm_on_terminal, print_message, print_result
@@ -21,9 +21,12 @@ from cursus.console.terminal import format_quantity
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.topic_pattern import is_pattern
 from cursus.host.tasks import start_task
-
-if TYPE_CHECKING:
-    from cursus.client import Client, GroupStatus
+lazy from cursus.client import Client, GroupStatus, NotFound, PermissionDenied
+lazy from cursus.client.consumer.warnings import (
+    offset_beyond_end_warning,
+    unread_partitions_warning,
+)
+lazy from cursus.client.network.requests import run_pipelined
 
 type _Row = dict[str, Any]
 #: The committed offsets of a group: for each topic, one offset for each partition.
@@ -68,11 +71,6 @@ class _LagReader:
     async def _fetch_topic_rows(
         self, status: GroupStatus, topic: str, committed: Sequence[int]
     ) -> list[_Row]:
-        from cursus.client.consumer.warnings import (
-            offset_beyond_end_warning,
-            unread_partitions_warning,
-        )
-
         name = status.group_name
         owners = {n: member.member_id for member in status.members for n in member.assignments}
         logs = await self._fetch_logs(topic)
@@ -156,9 +154,6 @@ class AllLags:
         self, statuses: Sequence[GroupStatus], call: Callable[[GroupStatus], Awaitable[Result]]
     ) -> dict[GroupStatus, Result]:
         """Return the result for each group, and omit the groups that are gone or forbidden."""
-        from cursus.client import NotFound, PermissionDenied
-        from cursus.client.network.requests import run_pipelined
-
         results = {}
 
         async def try_call(status: GroupStatus) -> None:

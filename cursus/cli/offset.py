@@ -14,7 +14,7 @@ have nothing left to move.
 import os
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
 
@@ -55,10 +55,17 @@ from cursus.console.name_lists import join_first
 from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.formats.topic_pattern import is_pattern, topic_matches
-
-if TYPE_CHECKING:
-    from cursus.client import Client
-    from cursus.formats.recovery.positions import LastRecord
+lazy from cursus.client import Client, NotFound, PermissionDenied
+lazy from cursus.formats.metadata import access_risks
+lazy from cursus.formats.recovery.positions import (
+    ALL_NAME,
+    COMMITTED_NAME,
+    FILE_NAME,
+    LastRecord,
+    decode,
+)
+lazy from cursus.restore.commits import commit_offsets
+lazy from cursus.restore.positions_check import match_last_records
 
 #: Maximum number of partitions that a message lists.
 _MAX_LISTED: Final = 5
@@ -259,8 +266,6 @@ async def _move_groups(
     recovered: _RecoveredOffsets,
 ) -> set[str]:
     """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
-    from cursus.client import NotFound, PermissionDenied
-
     since = parse_time(to)
     plans: dict[str, list[_Move]] = {}
     pending: dict[str, list[_Move]] = {}
@@ -364,8 +369,6 @@ def _offsets_from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
 ) -> tuple[Mapping[str, _NewOffsets], Sequence[LastRecord] | None]:
     """Read the selected offsets of a ``positions.json`` by group, and its last records."""
-    from cursus.formats.recovery.positions import ALL_NAME, FILE_NAME, decode
-
     by_group: dict[str, dict[str, dict[int, int]]] = {}
     content = read_file(file, decode)
     for name, reason in content.unknown.items():
@@ -399,8 +402,6 @@ def _read_recovered_offsets(
     file: str, last_records: Sequence[LastRecord] | None
 ) -> _RecoveredOffsets:
     """Read what the recovery that wrote ``file`` has committed, from the list beside that file."""
-    from cursus.formats.recovery.positions import COMMITTED_NAME, decode
-
     path = os.path.join(os.path.dirname(os.path.realpath(file)), COMMITTED_NAME)
     if not os.path.isfile(path):
         return {}
@@ -421,9 +422,6 @@ async def _split_by_access(
 
     Each of the others is mapped to a text that says which principals may read it.
     """
-    from cursus.client import NotFound, PermissionDenied
-    from cursus.formats.metadata import access_risks
-
     readable, forbidden_topics = [], {}
     for topic in topics:
         try:
@@ -478,8 +476,6 @@ async def _file_matches_broker(
     client: Client, file: str, topics: Sequence[str], expected: Sequence[LastRecord] | None
 ) -> bool:
     """Return False if the file is from another recovery. Warn if that cannot be checked."""
-    from cursus.restore.positions_check import match_last_records
-
     advice = "make sure that it is from the recovery that you installed"
     if expected is None:
         print_message(f"warning: {file} does not say for which logs it was written; {advice}")
@@ -530,8 +526,6 @@ async def _offsets_from_group(
     client: Client, source_group: str, topic: str | None, partitions: Sequence[int]
 ) -> _NewOffsets:
     """Return the committed offsets of the group ``source_group``, for ``--from-group``."""
-    from cursus.client import NotFound
-
     status = await fetch_group(client, source_group)
     if topic is not None and not topic_matches(status.topic_name, topic):
         raise NotFound(f"group {source_group} reads {status.topic_name}, not {topic}")
@@ -550,8 +544,6 @@ async def _offsets_from_group(
 
 async def _plan_moves(client: Client, group: str, new_offsets: _NewOffsets) -> list[_Move]:
     """Look up the current offsets of a group, and resolve ``earliest`` and ``latest``."""
-    from cursus.client import NotFound
-
     status = await fetch_group(client, group)
     moves, expired = [], []
     for topic, offsets in new_offsets.items():
@@ -632,8 +624,6 @@ def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
 
 async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
     """Commit the offsets as a member of the group. Return a message if they then differ."""
-    from cursus.restore.commits import commit_offsets
-
     for topic in dict.fromkeys(move.topic for move in moves):
         offsets = {move.partition: move.new for move in moves if move.topic == topic}
         await commit_offsets(client, group, topic, offsets)

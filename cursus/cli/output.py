@@ -10,8 +10,24 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
+lazy import json
+lazy import logging
+lazy import select
+lazy import shutil
 
 import click
+lazy import msgspec
+
+lazy from cursus.console.display import (
+    drop_split_character,
+    keep_mark,
+    mark_payload,
+    safe_line,
+    safe_text,
+)
+lazy from cursus.console.progress_bar import hide_progress_bar
+lazy from cursus.console.table import GAP, format_table, measure_columns, sum_widths
+lazy from cursus.console.terminal import wrap_for_terminal
 
 #: A terminal gets at most this many bytes of one value.
 _SHOWN_BYTES: Final = 4096
@@ -34,24 +50,17 @@ def json_option(command: Any) -> Any:
 
 def print_message(text: str) -> None:
     """Print a message for the user on stderr."""
-    from cursus.console.display import safe_text
-
     print_wrapped(safe_text(text), err=True)
 
 
 def print_sentences(lines: Iterable[str]) -> None:
     """Print text for the user on stdout. Each line is escaped, and keeps its indentation."""
-    from cursus.console.display import safe_line
-
     for line in lines:
         print_wrapped(safe_line(line))
 
 
 def print_wrapped(text: str, *, err: bool = False) -> None:
     """Print text that is already escaped. A terminal gets it wrapped, except for commands."""
-    from cursus.console.progress_bar import hide_progress_bar
-    from cursus.console.terminal import wrap_for_terminal
-
     hide_progress_bar()
     click.echo(wrap_for_terminal(text, sys.stderr if err else sys.stdout), err=err)
 
@@ -78,7 +87,6 @@ def warn_no_effect(option: str, why: str) -> None:
 @contextmanager
 def print_client_warnings() -> Iterator[None]:
     """Print the warnings of the client library like other messages."""
-    import logging
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -94,8 +102,6 @@ def print_client_warnings() -> Iterator[None]:
 
 def shorten(value: bytes, *, is_payload: bool = False) -> str:
     """Return as much of a value as a terminal should get. The result is not escaped yet."""
-    from cursus.console.display import drop_split_character, keep_mark, mark_payload
-
     text = value[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
     if len(value) > _SHOWN_BYTES:
         text = drop_split_character(text)
@@ -105,15 +111,11 @@ def shorten(value: bytes, *, is_payload: bool = False) -> str:
 
 def escape_for_terminal(value: bytes, *, is_payload: bool = False) -> bytes:
     """Shorten a value, and escape everything in it that could control a terminal."""
-    from cursus.console.display import safe_text
-
     return safe_text(shorten(value, is_payload=is_payload)).encode()
 
 
 def escape_json_for_terminal(line: bytes) -> bytes:
     """Like :func:`escape_for_terminal`, for one line of JSON and with the escapes of JSON."""
-    import json
-
     text = shorten(line)
     if not text.isprintable():
         text = "".join(
@@ -125,8 +127,6 @@ def escape_json_for_terminal(line: bytes) -> bytes:
 
 def print_result(value: Any, as_json: bool) -> None:
     """Print one result, or a list of results that have the same fields."""
-    import msgspec
-
     if as_json:
         text = msgspec.json.format(msgspec.json.encode(value), indent=2)
         if sys.stdout.isatty():
@@ -159,11 +159,6 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     if not sys.stdout.isatty():
         write_stdout(b"".join(_encode_text("\t".join(line)) + b"\n" for line in lines))
         return
-    import shutil
-
-    from cursus.console.display import safe_text
-    from cursus.console.table import GAP, format_table, measure_columns, sum_widths
-
     names, *cells = ([safe_text(cell) for cell in line] for line in lines)
     width = sum_widths(measure_columns(names, cells))
     if len(cells) == 1 and width > shutil.get_terminal_size().columns:
@@ -197,8 +192,6 @@ def discard_stdout() -> None:
 
 def require_reader() -> None:
     """Raise :class:`ReaderGoneError` if nobody reads stdout any more. Nothing is written."""
-    import select
-
     poller = select.poll()
     with suppress(ValueError):  # a file in memory has no descriptor
         poller.register(sys.stdout, select.POLLOUT)

@@ -1,7 +1,6 @@
 """``cursus perf``: measure how fast a broker accepts records, sends records and commits offsets."""
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,9 +9,8 @@ from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, print_message, print_result
 from cursus.cli.target import Target, acks_option, run_with_client, target_options
 from cursus.cli.typos import open_consumer
-
-if TYPE_CHECKING:
-    from cursus.client import Client
+lazy from cursus.client import Client, Consumer, Producer
+lazy from cursus.formats.record import MAX_RECORD_BYTES
 
 
 @click.group(cls=Group)
@@ -61,15 +59,11 @@ def perf_produce(
     Example:
       cursus perf produce scratch --count 10000 --size 1KiB
     """
-    from cursus.formats.record import MAX_RECORD_BYTES
-
     if size > MAX_RECORD_BYTES:
         raise click.UsageError(f"--size is at most {MAX_RECORD_BYTES:,} bytes")
     count, size = _clamp_to_zero("--count", count), _clamp_to_zero("--size", size)
 
     async def work(client: Client) -> None:
-        from cursus.client import Producer
-
         value = b"x" * size
         started = time.perf_counter()
         async with Producer(client, acks=acks) as producer:  # type: ignore[arg-type]
@@ -93,8 +87,6 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        from cursus.client import Consumer
-
         count = size = 0
         started = time.perf_counter()
         async with Consumer(client, topic, until="end") as consumer:
@@ -129,8 +121,6 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
     count = _clamp_to_zero("--count", count)
 
     async def work(client: Client) -> None:
-        from cursus.client import Consumer
-
         consumer = Consumer(client, topic, group=group, commit=None)
         async with open_consumer(consumer):
             first = consumer.status()[0].committed

@@ -1,12 +1,16 @@
 """``cursus ping``: check whether a broker responds, and if not, print the reason."""
 
 import time
+lazy import asyncio
 
 import click
 
 from cursus.cli import help_layout
 from cursus.cli.output import json_option, print_message, print_result
 from cursus.cli.target import EXIT_REFUSED, Target, format_error_with_hint, target_options
+lazy from cursus.client import CursusError
+lazy from cursus.wire.command import CommandPayload
+lazy from cursus.wire.frame import Command
 
 
 @click.command(cls=help_layout.Command)
@@ -21,11 +25,6 @@ def ping(target: Target, as_json: bool) -> None:
 
     The exit code is 1 if the connection or the login fails.
     """
-    import asyncio
-
-    from cursus.client import CursusError
-    from cursus.wire.command import CommandPayload
-    from cursus.wire.frame import Command
 
     async def measure_round_trip() -> float:
         client = target.create_client()

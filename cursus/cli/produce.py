@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import takewhile
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import click
 
@@ -31,11 +31,20 @@ from cursus.cli.target import (
     target_options,
 )
 from cursus.cli.typos import add_suggestion
-
-if TYPE_CHECKING:
-    from cursus.cli.produce_events import EventChecker, Renumbering
-    from cursus.client import Client, CursusError, Delivery
-
+lazy from cursus.cli.produce_events import EventChecker, Renumbering
+lazy from cursus.client import (
+    Client,
+    CursusError,
+    Delivery,
+    Extras,
+    OutcomeUnknown,
+    Producer,
+    RecordsLost,
+)
+lazy from cursus.console.display import safe_text
+lazy from cursus.formats.record import MAX_RECORD_BYTES
+lazy from cursus.formats.recovery.jsonl import from_json_data, read
+lazy from cursus.restore import RestoreError, Salvage
 
 #: Turns the input into records. ``None`` stands for an empty line that is not a record.
 type InputParser = Callable[[Input], Iterable[InputRecord | None]]
@@ -61,8 +70,6 @@ _BOM_WARNING: Final = (
 def _parse_lines(
     files: _Files, key: bytes | None, separator: bytes, source: Input
 ) -> Iterator[InputRecord]:
-    from cursus.formats.record import MAX_RECORD_BYTES
-
     warned = False
     for file in files:
         is_first = True
@@ -89,8 +96,6 @@ def _parse_lines(
 
 
 def _parse_whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[InputRecord]:
-    from cursus.formats.record import MAX_RECORD_BYTES
-
     for file in files:
         yield source.read_all(file, MAX_RECORD_BYTES), key or b"", None, None, None
 
@@ -98,10 +103,6 @@ def _parse_whole_files(files: _Files, key: bytes | None, source: Input) -> Itera
 def _parse_json_lines(
     files: _Files, key: bytes | None, source: Input
 ) -> Iterator[InputRecord | None]:
-    from cursus.client import Extras
-    from cursus.formats.record import MAX_RECORD_BYTES
-    from cursus.formats.recovery.jsonl import from_json_data, read
-
     for file in files:
         for line in read(source.read_lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
             if line is None:
@@ -253,10 +254,6 @@ def produce(
 
 
 def _open_renumbering(directory: str, skips_saved: bool) -> Renumbering:
-    from cursus.cli.produce_events import Renumbering
-    from cursus.console.display import safe_text
-    from cursus.restore import RestoreError, Salvage
-
     try:
         return Renumbering(Salvage(directory), skips_saved)
     except RestoreError as error:
@@ -293,8 +290,6 @@ class RecordSender:
         acks: str,
         renumbering: Renumbering | None = None,
     ) -> None:
-        from cursus.client import Producer
-
         # The producer accepts only "0", "1" and "all".
         acks_mode = {"0": "0", "1": "1"}.get(acks, "all")
         self._producer = Producer(client, acks=acks_mode, linger=0.005)  # type: ignore[arg-type]
@@ -320,8 +315,6 @@ class RecordSender:
 
     async def run(self, parse: InputParser) -> int:
         """Send everything and return the exit code."""
-        from cursus.client import CursusError, OutcomeUnknown, RecordsLost
-
         problem: Exception | None = None
         with handle_signals(self._on_signal):
             try:
@@ -422,8 +415,6 @@ class RecordSender:
             await self._put(routed)
             return
         if self._event_checker is None:
-            from cursus.cli.produce_events import EventChecker
-
             self._event_checker = EventChecker(self._client, self._renumbering)
         first_line = self._sent_count + len(self._empty_lines) + 1
         for part in await self._event_checker.split(list(routed), first_line):

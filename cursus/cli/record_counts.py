@@ -6,10 +6,10 @@ So the difference between two offsets is not a number of records.
 
 from array import array
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from cursus.client import Client, PartitionOffsets
+lazy from cursus.client import Client, Consumer, PartitionOffsets
+lazy from cursus.client.network import responses
+lazy from cursus.wire.frame import Command
 
 
 async def count_records(
@@ -19,9 +19,6 @@ async def count_records(
 
     The result is ``None`` if the broker is of a release that cannot count them.
     """
-    from cursus.client.network import responses
-    from cursus.wire.frame import Command
-
     arguments = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
     count = responses.parse_fields(await client.ask(Command.LIST_OFFSETS, arguments)).get("records")
     return None if count is None else int(count)
@@ -66,8 +63,6 @@ async def _read_record_offsets(
     committed_only: bool,
 ) -> Mapping[int, Sequence[int]]:
     """Return the offsets that a consumer receives, for each partition in ``ends``."""
-    from cursus.client import Consumer
-
     offsets = {partition: array("Q") for partition in ends}
     async with Consumer(
         client,

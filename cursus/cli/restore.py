@@ -16,7 +16,9 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from asyncio import CancelledError
+lazy from collections.abc import Sequence
 
 import click
 
@@ -39,13 +41,24 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from cursus.client import Client
-    from cursus.formats.recovery.positions import Position
-    from cursus.restore import Plan, Progress
+lazy from cursus import restore as library
+lazy from cursus.client import Client, CursusError
+lazy from cursus.console.display import safe_text
+lazy from cursus.formats.metadata import access_risks
+lazy from cursus.formats.recovery import expectations
+lazy from cursus.formats.recovery.positions import (
+    COMMITTED_NAME,
+    FILE_NAME,
+    UNPROVEN_NAME,
+    UNPROVEN_RISK,
+    Position,
+    Positions,
+    decode,
+    encode,
+    format_new_records_warning,
+)
+lazy from cursus.formats.topic_pattern import topic_matches
+lazy from cursus.restore import Plan, Progress, RestoreError, execute
 
 #: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
 _EXIT_INCOMPLETE: Final = 3
@@ -102,11 +115,6 @@ def restore(
     The exit code is 1 if the restore could not begin or has stopped, and 3 if some of the salvaged
     data cannot be restored.
     """
-    from cursus import restore as library
-    from cursus.formats.metadata import access_risks
-    from cursus.formats.recovery import expectations
-    from cursus.formats.recovery.positions import FILE_NAME
-
     expected = read_file(expect, expectations.decode) if expect else None
     offsets_file = Path(positions or Path(directory, FILE_NAME))
     try:
@@ -161,8 +169,6 @@ def restore(
 
 
 def _format_error(error: Exception) -> str:
-    from cursus.console.display import safe_text
-
     return safe_text("; ".join(error.args))
 
 
@@ -183,11 +189,6 @@ def _count_records(activity: str, totals: Mapping[str, int]) -> Iterator[Progres
 
 async def _try_execute(client: Client, plan: Plan) -> bool:
     """Carry out the plan with a progress bar. After an error, print it and return False."""
-    from asyncio import CancelledError
-
-    from cursus.client import CursusError
-    from cursus.restore import RestoreError, execute
-
     partitions = [item for topic in plan.topics for item in topic.partitions]
     # ``log`` is the saved log. The broker already has its records up to ``broker_end_offset``.
     totals = {
@@ -216,8 +217,6 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
 
 
 def _build_topic_rows(plan: Plan) -> list[dict[str, Any]]:
-    from cursus.formats.topic_pattern import topic_matches
-
     return [
         {
             "topic": topic.definition.name,
@@ -232,8 +231,6 @@ def _build_topic_rows(plan: Plan) -> list[dict[str, Any]]:
 
 
 def _plan_to_json(plan: Plan) -> dict[str, Any]:
-    from cursus.console.display import safe_text
-
     return {
         "topics": _build_topic_rows(plan),
         "access": plan.risks,
@@ -267,8 +264,6 @@ def _list_notes(plan: Plan) -> Iterator[str]:
 
 def _require_writable(offsets_file: Path) -> None:
     """Fail now, and not after hours of sending, if the offsets file cannot be written."""
-    from cursus.formats.recovery.positions import decode
-
     if offsets_file.exists():
         read_file(str(offsets_file), decode, "; pass another file with --positions")
     if not os.access(offsets_file.parent, os.W_OK | os.X_OK):
@@ -282,8 +277,6 @@ def _write_positions(
     groups_without_offsets: Mapping[str, str],
 ) -> None:
     """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
-    from cursus.formats.recovery.positions import COMMITTED_NAME, Positions, decode, encode
-
     names = {topic.definition.name for topic in plan.topics}
     earlier = (
         read_file(str(offsets_file), decode)
@@ -315,12 +308,6 @@ def _write_positions(
 
 def _write_offset_files(plan: Plan, offsets_file: Path) -> list[str]:
     """Write the files with the new consumer offsets. Return advice on how to use them."""
-    from cursus.formats.recovery.positions import (
-        UNPROVEN_NAME,
-        UNPROVEN_RISK,
-        format_new_records_warning,
-    )
-
     advice = []
     if plan.positions:
         _write_positions(plan, offsets_file, plan.positions, plan.unreliable_groups)

@@ -51,6 +51,11 @@ from cursus.storage.metadata.orphan_archive import (
     ProblemView,
     archive_orphan,
 )
+lazy from cursus.backup.archive import ArchiveTakenError, move_by_copy
+lazy from cursus.backup.editing import EditError
+lazy from cursus.backup.separate_links import separate_links
+lazy from cursus.backup.trees import ReplaceError
+lazy from cursus.storage.disk.durable import Durable
 
 USAGE: Final = """\
 usage:
@@ -249,9 +254,6 @@ def _take_inventory_at(log_dir: str, *, holding_lock: bool = False) -> Inventory
 
 
 def _move_by_copy(source: str, destination: str, dry_run: bool) -> None:
-    from cursus.backup.archive import ArchiveTakenError, move_by_copy
-    from cursus.backup.trees import ReplaceError
-
     try:
         warnings = move_by_copy(source, destination, dry_run=dry_run)
     except ArchiveTakenError as error:
@@ -334,11 +336,6 @@ def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
 
 def _links_separate(arguments: Arguments) -> int:
     """Separate hard links. Always prints the files that were separated, also after an error."""
-    from cursus.backup.editing import EditError
-    from cursus.backup.separate_links import separate_links
-    from cursus.backup.trees import ReplaceError
-    from cursus.storage.disk.durable import Durable
-
     log_dir = arguments.values["log-dir"]
     require_log_directory(log_dir)
     separated: list[Writable] = []

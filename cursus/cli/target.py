@@ -16,7 +16,9 @@ import stat
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy import asyncio
+lazy import ssl
 
 import click
 
@@ -27,9 +29,11 @@ from cursus.cli.typos import add_suggestion
 from cursus.console.shell import quote
 from cursus.formats import utf8
 from cursus.host.user_files import SETTINGS_BYTES, read_limited
-
-if TYPE_CHECKING:
-    from cursus.client import Client, CursusError
+lazy from cursus.client import Client, CursusError, OutcomeUnknown
+lazy from cursus.settings import document, values
+lazy from cursus.settings.table import ConfigError
+lazy from cursus.settings.values import parse_boolean
+lazy from cursus.wire.tls import client_context
 
 EXIT_REFUSED: Final = 1
 EXIT_OUTCOME_UNKNOWN: Final = 3
@@ -57,11 +61,6 @@ class Target(NamedTuple):
 
     def create_client(self) -> Client:
         """Create a client that is not connected yet."""
-        import ssl
-
-        from cursus.client import Client
-        from cursus.wire.tls import client_context
-
         if self.principal and not self.token:
             raise click.ClickException(
                 f"principal {self.principal!r} has no token, or the token is empty; set token or "
@@ -216,8 +215,6 @@ def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
     """Parse the TLS setting. A misspelt value means "no", unless that would expose a token."""
     if not isinstance(setting, str):
         return bool(setting)
-    from cursus.settings.values import parse_boolean
-
     try:
         return parse_boolean(setting)
     except ValueError as error:
@@ -228,9 +225,6 @@ def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
 
 
 def _read_profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
-    from cursus.settings import document, values
-    from cursus.settings.table import ConfigError
-
     path = os.path.expanduser(environment.get("CURSUS_CONFIG") or "~/.config/cursus/profiles.yaml")
     settings: dict[str, str | bool] = {}
     try:
@@ -276,9 +270,6 @@ def format_error_with_hint(error: CursusError) -> str:
 
 def run_with_client(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None:
     """Connect and run ``work``. Exit with its exit code, or with the exit code for its error."""
-    import asyncio
-
-    from cursus.client import CursusError, OutcomeUnknown
 
     async def main() -> int | None:
         async with target.create_client() as client:

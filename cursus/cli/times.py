@@ -3,14 +3,12 @@
 import re
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cursus.cli.output import print_message
 from cursus.console.shell import quote_operands
 from cursus.formats import timestamps
-
-if TYPE_CHECKING:
-    from cursus.client import Client
+lazy from cursus.client import Client
 
 EXPECTED_TIME: Final = f"a time like {timestamps.USER_TIME_EXAMPLE} (a time of day needs its zone)"
 #: Unix seconds or milliseconds from 2001 on, and a date without its dashes.

@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -29,10 +29,21 @@ from cursus.cli.topic_text import (
     explain_settings,
 )
 from cursus.cli.unread_partitions import warn_of_unread_partitions
-
-if TYPE_CHECKING:
-    from cursus.client import Client, Deleted, TopicDefinition, Truncated
-    from cursus.formats.recovery.expectations import Expectations
+lazy from cursus.client import (
+    Client,
+    Deleted,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    TopicDefinition,
+    Truncated,
+)
+lazy from cursus.client.client import define_topic, find_topic
+lazy from cursus.client.network.responses import to_manifest_entry
+lazy from cursus.formats.metadata import access_risks
+lazy from cursus.formats.metadata.topic_changes import describe_settings
+lazy from cursus.formats.recovery.expectations import Expectations, decode
+lazy from cursus.formats.topic_pattern import topic_matches
 
 #: A topic has no value for "no limit", unlike the broker. These limits are never reached.
 _NO_LIMIT: Final = {"retention_hours": "36500d", "retention_bytes": "1000TB"}
@@ -111,11 +122,6 @@ async def _define_topic(
     client: Client, name: str, settings: dict[str, Any], old: TopicDefinition | None = None
 ) -> TopicDefinition:
     """Create or alter a topic. Warn if its lists have no effect, or it admits more than ``old``."""
-    from cursus.client import InvalidRequest
-    from cursus.client.client import define_topic
-    from cursus.client.network.responses import to_manifest_entry
-    from cursus.formats.metadata.topic_changes import describe_settings
-
     try:
         definition = await define_topic(client, name, settings)
     except InvalidRequest as error:
@@ -146,9 +152,6 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
 
 async def _warn_of_access(client: Client, expected: Expectations) -> None:
     """Warn if the file would give an existing topic more access, as an outdated file can."""
-    from cursus.client import NotFound, PermissionDenied
-    from cursus.formats.metadata import access_risks
-
     current_policies = {}
     for name in expected.policies:
         with suppress(NotFound, PermissionDenied):
@@ -187,8 +190,6 @@ def create(
             warn_no_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
 
     async def work(client: Client) -> None:
-        from cursus.client.client import find_topic
-
         if name is not None:
             if await find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
@@ -203,10 +204,6 @@ def create(
 
 async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
     """Create or alter the topics of an ``expected.json``."""
-    from cursus.client import PermissionDenied
-    from cursus.client.client import find_topic
-    from cursus.formats.recovery.expectations import decode
-
     expected = read_file(file, decode)
     await _warn_of_access(client, expected)
     created = []
@@ -285,8 +282,6 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        from cursus.client import PermissionDenied
-
         definition = await client.topic(name)
         try:
             offsets = await client.offsets(name)
@@ -323,8 +318,6 @@ def _require_confirmation(name: str, consequence: str) -> None:
 
 async def _count_content(client: Client, name: str) -> Content:
     """Find what is deleted together with a topic."""
-    from cursus.client import PermissionDenied
-
     try:
         records = 0
         for item in await client.offsets(name):
@@ -338,8 +331,6 @@ async def _count_content(client: Client, name: str) -> Content:
 
 async def _find_groups(client: Client, name: str) -> tuple[list[str], list[str]]:
     """Return the groups that read a topic by its name, and those that read it through a pattern."""
-    from cursus.formats.topic_pattern import topic_matches
-
     statuses = await fetch_groups(client, await client.groups())
     topics = {status.group_name: status.topic_name for status in statuses}
     groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
@@ -396,7 +387,6 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
     If the topic is already gone, the command deletes the groups that it has left behind. Such
     groups prevent you from creating a topic with the same name.
     """
-    from cursus.client import NotFound
 
     async def work(client: Client) -> None:
         try:

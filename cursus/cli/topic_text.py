@@ -1,13 +1,13 @@
 """The sentences in which ``cursus topic`` tells a person what it has changed."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+lazy import msgspec
 
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
-
-if TYPE_CHECKING:
-    from cursus.client import TopicDefinition
+lazy from cursus.client import TopicDefinition
 
 #: Settings that are mentioned only if they have another value than this one.
 _USUAL_SETTINGS: Final = {
@@ -63,8 +63,6 @@ def _describe_setting(name: str, value: Any) -> str:
 
 def explain_settings(definition: TopicDefinition) -> dict[str, Any]:
     """Return the settings of a topic, with a remark on each value that would mislead a person."""
-    import msgspec
-
     settings = msgspec.structs.asdict(definition)
     if definition.replication_factor > 1:
         settings["replication_factor"] = (

@@ -1,15 +1,12 @@
 """``cursus txn``: show and abort transactions."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, print_message, print_result
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
-
-if TYPE_CHECKING:
-    from cursus.client import Client
+lazy from cursus.client import Client
+lazy from cursus.wire.reasons import timeout_reason
 
 
 @click.group(cls=Group)
@@ -33,8 +30,6 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        from cursus.wire.reasons import timeout_reason
-
         transaction = await client.transaction_status(transactional_id)
         print_result(transaction, as_json)
         if transaction.exceeded_timeout_ms is not None:

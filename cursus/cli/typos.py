@@ -6,14 +6,12 @@ name. If a list is not available, the message has no suggestion.
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cursus.cli.output import print_message
 from cursus.console.suggestions import suggest_name
 from cursus.formats.topic_pattern import is_pattern
-
-if TYPE_CHECKING:
-    from cursus.client import Client, Consumer, CursusError
+lazy from cursus.client import Client, Consumer, CursusError
 
 #: For an error code, the kind of the name that may be mistyped, and the field that has this name.
 _NAME_FIELDS: Final = {
@@ -62,8 +60,6 @@ def _is_listed(group: str, names: Sequence[str]) -> bool:
 
 async def _try_to_list(client: Client, kind: str) -> Sequence[str] | None:
     """Return the names of the topics or groups, or ``None`` if the broker does not list them."""
-    from cursus.client import CursusError
-
     list_names = client.topics if kind == "topic" else client.groups
     try:
         return await list_names(timeout=min(client.timeout, _TIMEOUT_SECONDS))

@@ -6,14 +6,11 @@ added to its topic later.
 Source: docs/groups-and-offsets.md, "Add partitions to a topic".
 """
 
-from typing import TYPE_CHECKING
-
 from cursus.cli.group_status import fetch_groups
 from cursus.cli.output import print_message
 from cursus.formats.topic_pattern import topic_matches
-
-if TYPE_CHECKING:
-    from cursus.client import Client
+lazy from cursus.client import Client, PermissionDenied
+lazy from cursus.client.consumer.warnings import unread_partitions_warning
 
 
 async def warn_of_unread_partitions(client: Client, topic: str, partitions: int) -> bool:
@@ -21,9 +18,6 @@ async def warn_of_unread_partitions(client: Client, topic: str, partitions: int)
 
     Return False if there are none.
     """
-    from cursus.client import PermissionDenied
-    from cursus.client.consumer.warnings import unread_partitions_warning
-
     try:
         names = await client.groups()
     except PermissionDenied:

@@ -12,6 +12,8 @@ import json
 import re
 from typing import Final
 
+lazy import msgspec
+
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\"}
 _ESCAPE: Final = re.compile(r"\\(?:([nrt\\])|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
 #: A word that ``shell.quote`` has escaped. It stays, so that a printed command can be pasted. No
@@ -47,8 +49,6 @@ class CutText(str):
 
 def is_visible_json(payload: str) -> bool:
     """Is this whole payload valid JSON without an invisible character?"""
-    import msgspec
-
     if not payload.isprintable() or payload.startswith(" ") or payload.endswith(" "):
         return False
     if not payload.isascii() and _INVISIBLE.search(payload):

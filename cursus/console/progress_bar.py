@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import suppress
 from typing import Final
+lazy import logging
 
 lazy from rich.console import Console
 lazy from rich.progress import BarColumn, Progress, TextColumn
@@ -100,7 +101,6 @@ def show_on_terminal() -> None:
     is_terminal = sys.stderr is not None and sys.stderr.isatty() and os.getenv("TERM") != "dumb"
     if not is_terminal or not hasattr(os, "tcgetpgrp"):  # Windows has no long commands
         return
-    import logging
 
     def before_warning(_: logging.LogRecord) -> bool:
         hide_progress_bar()

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator
 from typing import IO, Final
+lazy import shutil
 
 lazy from rich.cells import cell_len
 
@@ -69,8 +70,6 @@ def terminal_width(stream: IO[str] | None) -> int | None:
     """The width of a terminal in columns, or ``None`` for a pipe, a file or a closed stream."""
     if stream is None or not stream.isatty():
         return None
-    import shutil
-
     return shutil.get_terminal_size().columns
 
 

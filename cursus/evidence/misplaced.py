@@ -26,6 +26,7 @@ from cursus.catalogue.findings import FormatError
 from cursus.formats import record
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence
+lazy from cursus.evidence.fs.decompress import ERRORS, OPENERS
 
 #: The number of bytes at the start of a file in which a record must begin.
 _HEAD_BYTES: Final = 1 << 20
@@ -134,8 +135,6 @@ def read_topic_name(evidence: Evidence, directory: str) -> str | None:
 
 def _read_head(evidence: Evidence, path: str) -> bytes | None:
     """Read and decompress enough of a file for its first record. Return ``None`` on an error."""
-    from cursus.evidence.fs.decompress import ERRORS, OPENERS
-
     with suppress(OSError, EOFError, zlib.error, *ERRORS):
         stream = io.BytesIO(evidence.read(path, 2 * _HEAD_BYTES + record.MAX_RECORD_BYTES))
         suffix = path.rpartition(".")[2]

@@ -97,7 +97,7 @@ class StepQueue:
             await asyncio.wait([self._last_task])
 
 
-log = logging.getLogger("cursus.broker.lifecycle")
+log = logging.getLogger(__name__)
 
 _SETTINGS: Final = (
     "partitions",

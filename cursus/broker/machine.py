@@ -32,7 +32,7 @@ from cursus.storage.disk.locks import (
 from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log.partition_log import Compactor
 
-_logger = logging.getLogger("cursus.broker.startup")
+_logger = logging.getLogger(__name__)
 _FILES: Final = real_file_system()
 
 

@@ -33,7 +33,7 @@ from cursus.replay.verdict_text import (
 )
 from cursus.replay.written_files import describe_links, format_separate_command
 
-_logger = logging.getLogger("cursus.broker.startup")
+_logger = logging.getLogger(__name__)
 
 #: The log shows this many findings of each code, and changes of each kind. There can be millions.
 _MAX_EXAMPLES: Final = 3

@@ -53,7 +53,7 @@ from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus
 from cursus.storage.errors import StoreError, reason
 
-log = logging.getLogger("cursus.server.cuts")
+log = logging.getLogger(__name__)
 
 #: Number of backups that can run at the same time.
 _MAX_BACKUPS: Final = 2

@@ -12,7 +12,7 @@ from cursus.server.network.tls import Certificate
 from cursus.settings.load import LoadedConfig
 from cursus.settings.table import SETTINGS, Config, ConfigError
 
-log = logging.getLogger("cursus.server.reload")
+log = logging.getLogger(__name__)
 
 _LOG_SETTINGS: Final = ("log_level", "log_format")
 

@@ -53,7 +53,7 @@ def start(log_dir: Path) -> Plan:
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    lines = (line for line in caplog.records if line.name == "cursus.broker.startup")
+    lines = (line for line in caplog.records if line.name.startswith("cursus.broker.startup"))
     return [line.getMessage() for line in lines if line.levelno >= logging.WARNING]
 
 

@@ -99,6 +99,6 @@ def test_a_broker_starts_with_an_expired_certificate_and_warns(tmp_path, caplog)
 
     run_process(tmp_path / "logs", check_ready, **make_settings(chain, key))
     day = time.strftime("%Y-%m-%d", time.gmtime(ask_openssl_for_expiry(chain)))
-    (warning,) = (line for line in caplog.records if line.name == "cursus.server.tls")
+    (warning,) = (line for line in caplog.records if line.name == "cursus.server.network.tls")
     assert warning.levelname == "WARNING"
     assert f"a certificate in tls_cert_path expired on {day}" in warning.message

@@ -62,7 +62,7 @@ PRODUCER_PREFIX: Final = "txn-"
 #: Bytes of a frame that are kept free of records and offsets. They are enough for the other fields
 #: in every later state, so a full transaction can still be committed or aborted.
 _FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
-_logger = logging.getLogger("cursus.broker.coordinator")
+_logger = logging.getLogger(__name__)
 
 
 class Owner(NamedTuple):

@@ -33,7 +33,7 @@ from cursus.wire.connection import Request, batch_is_answered
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Command
 
-log = logging.getLogger("cursus.server.dispatch")
+log = logging.getLogger(__name__)
 
 #: Commands by which the brokers of a cluster find each other. The broker closes the connection
 #: after the response.

@@ -19,7 +19,7 @@ from cursus.server.context.session import Session
 from cursus.settings.table import Config, User
 from cursus.wire.frame import Command
 
-log = logging.getLogger("cursus.server.security")
+log = logging.getLogger(__name__)
 
 Access = Literal["read", "write"]
 WILDCARD: Final = "*"

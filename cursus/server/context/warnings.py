@@ -16,8 +16,7 @@ from cursus.server.logs import LogThrottle
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
 
-_request_log = logging.getLogger("cursus.server.request_warnings")
-_group_log = logging.getLogger("cursus.server.group_warnings")
+log = logging.getLogger(__name__)
 
 #: Request fields of later upstream releases, each with the consequence of ignoring it.
 _IGNORED_FIELDS: Final = {
@@ -39,7 +38,7 @@ class RequestWarnings:
         self._dropped[reply.code] += 1
         if self._throttle.should_log(reply.code):
             reason = reply.fields.get("reason")
-            _request_log.warning(
+            log.warning(
                 "dropped records for topic %s from %s, which uses acks=0 and gets no error: %s "
                 "(%d of these requests since startup)",
                 safe_text(topic, 250),
@@ -54,7 +53,7 @@ class RequestWarnings:
             if name not in fields or fields[name].lower() in {"", "false"}:
                 continue
             if self._throttle.should_log(name):
-                _request_log.warning(
+                log.warning(
                     "ignored %s in %s for topic %s from %s, because only later releases of "
                     "upstream Cursus have this field; %s",
                     name,
@@ -84,7 +83,7 @@ class GroupWarnings:
             and offset > end
             and self._throttle.should_log((group, topic, partition))
         ):
-            _group_log.warning(
+            log.warning(
                 "group %s has committed offset %d for topic %s, partition %d, but the log ends at "
                 "%d; the group will skip the next %s",
                 safe_text(group),
@@ -101,7 +100,7 @@ class GroupWarnings:
         for commit in commits[:_MAX_AT_STARTUP]:
             self.check_offset(*commit)
         if len(commits) > _MAX_AT_STARTUP:
-            _group_log.warning(
+            log.warning(
                 "%d committed offsets in total are beyond the end of their log", len(commits)
             )
 
@@ -129,7 +128,7 @@ class GroupWarnings:
         states = (groups.get(name) for name in sorted(groups.find_groups_matching(topic)))
         names = [state.name for state in states if state and state.partition_count < partitions]
         if names:
-            _group_log.warning(
+            log.warning(
                 "topic %s now has %d partitions, but a group keeps its number of partitions, so "
                 "these groups do not read the new ones: %s",
                 topic,

@@ -17,7 +17,7 @@ from cursus.backup.series.status import SeriesStatus, read_status
 from cursus.evidence import live_copy
 from cursus.server.background import start_background_thread
 
-log = logging.getLogger("cursus.server.backups")
+log = logging.getLogger(__name__)
 
 #: Seconds between two reads of the folder.
 READ_INTERVAL_SECONDS = 10.0

@@ -16,7 +16,7 @@ from cursus.server.logs import LogThrottle
 from cursus.settings.table import Config
 from cursus.wire.errors import WireError
 
-log = logging.getLogger("cursus.server.clients")
+log = logging.getLogger(__name__)
 
 #: Seconds between two checks for connections that exceed a time limit.
 TIMEOUT_CHECK_SECONDS: Final = 0.25

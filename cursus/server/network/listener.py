@@ -19,7 +19,7 @@ from typing import Any, Final
 from cursus.server.logs import LogThrottle
 from cursus.wire.tls import TlsLayer
 
-log = logging.getLogger("cursus.server.listener")
+log = logging.getLogger(__name__)
 
 _FIRST_RETRY_SECONDS: Final = 0.005
 _MAX_RETRY_SECONDS: Final = 1.0

@@ -28,7 +28,7 @@ from cursus.storage.disk import descriptors
 from cursus.storage.disk.executor import ThreadExecutor
 from cursus.storage.errors import StoreError
 
-log = logging.getLogger("cursus.server.serving")
+log = logging.getLogger(__name__)
 
 #: Number of threads that decode large batches and encode large responses. This work would otherwise
 #: block the event loop. More threads would only compete for the processor.

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from cursus.settings.certificate import load_tls_context
 from cursus.settings.table import Config, ConfigError
 
-log = logging.getLogger("cursus.server.tls")
+log = logging.getLogger(__name__)
 
 #: Seconds to wait for a pass phrase from a pipe, which may never send one.
 _PIPE_SECONDS: Final = 2.0

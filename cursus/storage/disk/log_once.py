@@ -6,7 +6,7 @@ line for each request.
 
 import logging
 
-log = logging.getLogger("cursus.storage.episode")
+log = logging.getLogger(__name__)
 
 
 class LoggedFailure:

@@ -34,7 +34,7 @@ _CHUNK_BYTES: Final = 4 << 20
 _RUN_VERDICT: Final = "run `inspect-db verdict` with --config, and follow its steps"
 #: Even if this file is safe, a stop can destroy another one.
 _ADVICE: Final = f"Before you stop or start the broker, {_RUN_VERDICT}"
-_logger = logging.getLogger("cursus.storage.rescue")
+_logger = logging.getLogger(__name__)
 
 
 class Manifest(Protocol):

@@ -19,7 +19,7 @@ from cursus.storage.errors import reason
 from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
 from cursus.storage.log.truncation import make_writable
 
-_logger = logging.getLogger("cursus.storage.partition_log")
+_logger = logging.getLogger(__name__)
 
 
 class ChecksumWriter:

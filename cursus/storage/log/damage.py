@@ -15,7 +15,7 @@ from cursus.console.terminal import format_quantity, format_range
 from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
 from cursus.storage.errors import DamagedRecordError, ReadError, make_damage_error
 
-_logger = logging.getLogger("cursus.storage.partition_log")
+_logger = logging.getLogger(__name__)
 
 ENDS_EARLY: Final = "segment_ends_early"
 

@@ -34,6 +34,8 @@ def command(old: str, output: str) -> None:
     print_message(f"Migrated {old} from schema {result.old_version} to {SCHEMA_VERSION}: {output}")
     # Of several descriptions of one subject, the first is enough.
     if missing := dict.fromkeys(texts[0] for texts in result.unrecorded.values()):
-        print_message(f"note: the old build did not record {'; '.join(missing)}.")
+        print_message("The old build did not record the following, so only a new build has it:")
+        for description in missing:
+            print_message(f"- {description}")
     for warning in result.warnings:
         print_message(f"warning: {warning}")

@@ -1,6 +1,7 @@
 -- adds: historical_offsets(place unread unreachable log_end) consumer_groups(doubt) incidents
 -- adds: impact way_out historical_partitions committed_records
 
+-- 007.sql changes this table.
 create table way_out (step);
 
 -- The stored advice can contradict the recovery steps, and some of it deletes data before anything

@@ -7,7 +7,7 @@ from collections import Counter
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
-from support import older_storage
+from support import database_help, older_storage
 from support.browse_help import Site
 from support.stored_databases import KINDS, recorded_output_of, unpack_release
 
@@ -132,8 +132,10 @@ def test_databases_of_earlier_releases(release, kind):
     [("0.2.0", "orphan"), ("0.2.0", "older-release"), ("0.3.0", "older-release")],
 )
 def test_stored_advice_gives_way_to_the_current_one(release, kind):
-    site = Site({"db": unpack_release(release) / f"{kind}.db"})
-    assert re.search(OLD_ADVICE, str(site.rows("db", "select action from findings")))
+    path = unpack_release(release) / f"{kind}.db"
+    site, advice = Site({"db": path}), "select action from findings"
+    assert re.search(OLD_ADVICE, str(database_help.rows(path, advice)))
+    assert not re.search(OLD_ADVICE, str(site.rows("db", advice)))
     ((number, code),) = site.rows(
         "db", "select finding_id, code from findings, build where finding_id = first_cause"
     )
@@ -144,13 +146,12 @@ def test_stored_advice_gives_way_to_the_current_one(release, kind):
         assert ("docs/clean-bootstrap.md" in text) == (kind == "older-release"), page
 
 
-def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
+def test_the_way_out_of_0_3_0_is_withheld_as_out_of_date(caplog):
     path = unpack_release("0.3.0") / "older-release.db"
     assert not [it for it in judge(str(path)).findings if re.search(OLD_ADVICE, it.action)]
     assert "are out of date" in caplog.text
     site = Site({"db": path})
-    stored = [command for (command,) in site.rows("db", "select command from way_out")]
-    assert [step["command"] for step in site.json(f"{HOME}/verdict.json")["way_out"]] == stored
+    assert site.json(f"{HOME}/verdict.json")["way_out"] == []
     assert "are out of date" in site.page(HOME)
     assert "<pre>" not in site.page(HOME)
 

@@ -91,14 +91,13 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     query = named_queries()[name]
     connection = sqlite3.connect(database_help.database_of(SMALL))
     direct = connection.execute(query.sql, query.bind(required_parameters(query)))
-    wanted, width = direct.fetchall(), len(direct.description)
+    wanted = direct.fetchall()
     connection.close()
     response = small.get(
         f"/{SMALL}/query-{name}.json", params={"_shape": "arrays", **required_parameters(query)}
     )
     assert response.status_code == 200
-    # JSON appends the deprecated columns of a query.
-    assert [tuple(row[:width]) for row in response.json()["rows"]] == wanted
+    assert [tuple(row) for row in response.json()["rows"]] == wanted
     page = small.page(f"/{SMALL}/query-{name}").replace("&#x27;", "'").replace("&gt;", ">")
     assert query.title in page
     assert query.question in page

@@ -132,8 +132,7 @@ def every_query_answers(name: str) -> None:
             continue
         assert response.status_code == 200, (query.name, response.text)
         direct = connection.execute(query.sql, query.bind(parameters))
-        # JSON appends the deprecated columns of a query.
-        rows = [row[: len(direct.description)] for row in response.json()["rows"]]
+        rows = response.json()["rows"]
         assert rows == json.loads(json.dumps(direct.fetchmany(1000), default=as_datasette))
     connection.close()
 

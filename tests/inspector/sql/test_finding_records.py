@@ -80,7 +80,7 @@ class FrontEnds:
         header, rule, *lines = done.stdout.splitlines()
         spans = [slice(*it.span()) for it in re.finditer("-+", rule)]
         if "group_name" in header:  # the name comes first, and its width is not its length
-            return [{"committed_offset": line.split()[-3]} for line in lines], done.stderr
+            return [{"committed_offset": line.split()[-2]} for line in lines], done.stderr
         return [
             {header[it].strip(): line[it].strip() for it in spans} for line in lines
         ], done.stderr

@@ -98,12 +98,7 @@ def datasette(kind, question, parameters):
     document = site(kind).get(f"{path}.json", params=parameters | more).json()
     if not document["ok"]:
         return Response(error=document["error"])
-    columns = document["columns"]
-    if " " not in question:  # JSON appends the deprecated columns of a query
-        with inspect_db.open(database(kind)) as opened:
-            columns = columns[: len(opened.query(question, **parameters).columns)]
-    rows = [row[: len(columns)] for row in document["rows"]]
-    return Response(table(columns, rows), tuple(document.get("notes", ())))
+    return Response(table(document["columns"], document["rows"]), tuple(document.get("notes", ())))
 
 
 def variants(kind, query):

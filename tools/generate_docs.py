@@ -260,7 +260,7 @@ unreadable record: one with a wrong length or offset, one that cannot be decoded
 ends inside it. The broker logs each place once.
 A record that is damaged after it was read is usually found by the nightly backup. So is
 a closed segment that was cut exactly between two records, because reads skip the missing ones.
-The alert ends when you [recover or keep the record](runbook.md#a-record-has-changed), or when
+The alert ends when you [recover or keep the record](runbook.md#a-record-is-corrupt), or when
 retention removes it.
 
 `CursusPartitionBlocked` ends after a recovery, or when the topic is truncated or deleted. If

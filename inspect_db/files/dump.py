@@ -512,7 +512,7 @@ def _build_frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
             }
             for item in state.messages
         ]
-    return Row(frame.position, frame.length, "frame", values, reachable=not frame.salvage)
+    return Row(frame.position, frame.length, "frame", values, reachable=not frame.after_damage)
 
 
 def _format_timestamp(value: int) -> str:

@@ -82,7 +82,7 @@ def test_a_snapshot_is_compared_with_the_initial_offsets(replay, revision, offse
 )
 def test_a_second_registration_needs_a_higher_epoch(replay, offset, changes, disposition, code):
     visit(replay, replace(REGISTRATION, **changes), offset)
-    row = replay.finish().others[-1]
+    row = replay.finish().non_snapshot_rows[-1]
     assert (row.disposition, row.code) == (disposition, code)
 
 
@@ -105,7 +105,7 @@ def test_a_record_that_no_broker_reads_is_not_applied(replay, place, changes, st
     visit(replay, replace(REGISTRATION, **changes), 1, **place)
     result = replay.finish()
     assert (result.epochs, result.findings) == ({"billing": 2}, ())
-    assert (result.others[-1].state, result.superseded) == (state, superseded)
+    assert (result.non_snapshot_rows[-1].state, result.superseded) == (state, superseded)
 
 
 def test_a_key_in_another_partition_is_reported(replay):

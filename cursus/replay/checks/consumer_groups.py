@@ -403,13 +403,13 @@ class ConsumerReplay:
             epochs=dict(sorted(epochs.items(), key=lambda item: name_sort_key(item[0]))),
             deleted=deleted,
             next_epochs=next_epochs,
-            others=tuple(self._non_snapshot_rows),
+            non_snapshot_rows=tuple(self._non_snapshot_rows),
             snapshots=self._snapshots,
             status=status,
             failure=failure,
             findings=tuple(findings),
             unversioned_offsets=self._unversioned_offsets,
-            adopted=self._migrated_records,
+            migrated_records=self._migrated_records,
             superseded=superseded,
         )
 

@@ -235,7 +235,7 @@ class ConsumerResult:
     #: The lowest epoch for a new registration of each group. A lower one could revive old offsets.
     next_epochs: dict[str, int]
     #: The records that are not in ``snapshots``, in the order of the log.
-    others: tuple[ConsumerRow, ...]
+    non_snapshot_rows: tuple[ConsumerRow, ...]
     snapshots: Snapshots = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
@@ -244,20 +244,10 @@ class ConsumerResult:
     #: broker does not load them, but they show how far a log once reached.
     unversioned_offsets: dict[tuple[str, str, int], int]
     #: Lifecycle records that an older release kept in a migration file, and not in the log.
-    adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
+    migrated_records: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
     #: Those of the ``groups`` that a record after damage deletes or registers again. Their topic
     #: may have been truncated since, so their offsets must not be compared with its log.
     superseded: frozenset[str] = field(default=frozenset(), kw_only=True)
-
-    @property
-    def non_snapshot_rows(self) -> tuple[ConsumerRow, ...]:
-        """The field ``others``, which keeps its name for released programs."""
-        return self.others
-
-    @property
-    def migrated_records(self) -> tuple[ConsumerRecord, ...]:
-        """The field ``adopted``, which keeps its name for released programs."""
-        return self.adopted
 
     @property
     def rows(self) -> tuple[ConsumerRow, ...]:

@@ -57,7 +57,7 @@ _CHUNK: Final = 1 << 20
 class JournalFrame:
     """A frame of the journal.
 
-    If ``salvage`` is True, the frame follows a problem and has no effect.
+    A frame ``after_damage`` follows a problem, and has no effect.
     """
 
     position: int
@@ -69,7 +69,7 @@ class JournalFrame:
     epoch: int
     revision: int
     updated_at: int
-    salvage: bool = False
+    after_damage: bool = False
     unknown_members: tuple[str, ...] = ()
 
 
@@ -266,7 +266,7 @@ def _apply_frame(
         unpacked = envelope.transaction or transaction
         add_commit(scan.commits, unpacked, position)
         scan.next_epoch = max(scan.next_epoch, transaction.epoch + 1)
-    scan.frames.append(_describe_frame(envelope, transaction, position, length, salvage=False))
+    scan.frames.append(_describe_frame(envelope, transaction, position, length, after_damage=False))
 
 
 def _describe_frame(
@@ -275,7 +275,7 @@ def _describe_frame(
     position: int,
     length: int,
     *,
-    salvage: bool,
+    after_damage: bool,
 ) -> JournalFrame:
     return JournalFrame(
         position=position,
@@ -288,7 +288,7 @@ def _describe_frame(
         epoch=transaction.epoch if transaction else (envelope.watermark or 0),
         revision=transaction.revision if transaction else 0,
         updated_at=transaction.updated_at if transaction else timestamps.ZERO,
-        salvage=salvage,
+        after_damage=after_damage,
         unknown_members=envelope.unknown_members,
     )
 
@@ -433,7 +433,7 @@ def _salvage_frame(
         return None
     if envelope.transaction is not None:
         add_commit(scan.commits, envelope.transaction, position)
-    return _describe_frame(envelope, envelope.transaction, position, length, salvage=True)
+    return _describe_frame(envelope, envelope.transaction, position, length, after_damage=True)
 
 
 def find_transaction_problem(

@@ -16,7 +16,7 @@ The scan of the journal keeps only the last state of each ID. So for
 reads them from the file again. Because snapshots repeat the earlier records, it reads backwards and
 skips most of them. One transaction is in memory at a time.
 
-Frames that follow damage have ``salvage`` set. No broker reads them, but they count here.
+Frames that follow damage have ``after_damage`` set. No broker reads them, but they count here.
 
 Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 """
@@ -96,7 +96,9 @@ def read_transactions(
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
         identified = (
-            _identify_delta(source, frame) if frame.salvage and frame.kind == "delta" else frame
+            _identify_delta(source, frame)
+            if frame.after_damage and frame.kind == "delta"
+            else frame
         )
         if identified.transactional_id:
             by_id.setdefault(identified.transactional_id, []).append(identified)

@@ -93,7 +93,7 @@ class StagedRecords:
                 len(payload),
                 transaction.outcome,
                 in_log[record.topic, record.partition],
-                frame.salvage,  # true if the journal entry follows damage
+                frame.after_damage,
                 self._file_id,
                 frame.position,
                 item,

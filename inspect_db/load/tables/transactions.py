@@ -123,7 +123,7 @@ def _frame_row(evidence: Evidence, frame: JournalFrame, role: _FrameRole) -> Row
         "state": frame.state or None,
         "updated_at": frame.updated_at,
         "updated_at_written": _out_of_range_time(evidence, frame, "updated_at", frame.updated_at),
-        "after_damage": frame.salvage,
+        "after_damage": frame.after_damage,
         "initialisation": role.initialisation,
         "outcome": role.outcome,
         "topics": role.topics,
@@ -136,7 +136,9 @@ def _last_states(
     """Each transactional ID, and the transaction in its ``last_frames`` frame."""
     for name in sorted(last_frames):
         frame = last_frames[name]
-        state = _read_state(evidence, frame) if frame.salvage else journal.transactions.get(name)
+        state = (
+            _read_state(evidence, frame) if frame.after_damage else journal.transactions.get(name)
+        )
         if state is not None:
             yield name, state
 
@@ -189,7 +191,7 @@ def _transaction_row(evidence: Evidence, frame: JournalFrame, state: Transaction
         "began_at_written": _out_of_range_time(evidence, frame, "created_at", state.created_at),
         "changed_at": state.updated_at,
         "changed_at_written": _out_of_range_time(evidence, frame, "updated_at", state.updated_at),
-        "after_damage": frame.salvage,
+        "after_damage": frame.after_damage,
         "staged_records": len(state.messages),
         "staged_offsets": len(state.offsets),
         "position": frame.position,

@@ -29,7 +29,7 @@ _FLAGS: Final = {
 
 
 class ArgumentError(TypeError, ValueError, AttributeError):
-    """An argument cannot be used. Earlier releases raised one of the base classes for it."""
+    """An argument cannot be used."""
 
 
 def argument_error(name: str, value: object, expected: str) -> ArgumentError:

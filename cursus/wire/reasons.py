@@ -1,8 +1,8 @@
 """The English phrases by which clients recognise some refusals.
 
 The protocol has one error code for most failures of a command, and the cause is only in the text.
-So the broker builds these texts here, and the client recognises them here. Released clients search
-for the same phrases, so they must never change.
+So the broker builds these texts here, and the client recognises them here. The phrases are a part
+of the protocol, so they must never change.
 
 Source: docs/spec/README.md, decision 78.
 """

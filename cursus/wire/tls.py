@@ -25,15 +25,14 @@ _CHUNK_BYTES: Final = 1 << 16
 
 
 def client_context(cafile: str | None = None) -> ssl.SSLContext:
-    """Return a context that verifies the chain and the host name, alike on every Python.
+    """Return a context that verifies the chain and the host name.
 
-    It trusts the certificates in ``cafile``, or else those of the system. Python 3.13 added two
-    flags, and each is set so that what one version accepted stays accepted: an authority needs no
-    key usage, which plain ``openssl req -x509`` omits, and may be an intermediate one.
+    It trusts the certificates in ``cafile``, or else those that Python's OpenSSL trusts. An
+    authority needs no key usage, which plain ``openssl req -x509`` omits, and may be an
+    intermediate one.
     """
     context = ssl.create_default_context(cafile=cafile)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 

@@ -28,7 +28,7 @@ _FLAGS: Final = {
 }
 
 
-class ArgumentError(TypeError, ValueError, AttributeError):
+class ArgumentError(TypeError, ValueError):
     """An argument cannot be used."""
 
 

@@ -1,7 +1,8 @@
-"""Operating-system helpers for the commands that write files or give advice about them.
+"""What Cursus needs of the operating system, apart from the files of a log directory.
 
-``access`` checks the permissions of the broker's account, ``room`` the free disk space, and
-``mounts`` whether a path survives a restart. ``attributes`` sets the owner, mode and time of
-copies, and ``birth`` reads when a file was created. ``threads`` and ``processes`` start the workers
-of all commands, and ``systemd`` shows the state of a service.
+``system`` hides what differs on macOS and Windows, and notices a fork. ``access`` checks the
+permissions of the broker's account, ``room`` the free disk space, and ``mounts`` whether a path
+survives a restart. ``attributes`` sets the owner, mode and time of copies, ``birth`` reads when a
+file was created, and ``user_files`` reads the files that users name. ``tasks``, ``threads`` and
+``pool`` start work in the background, and ``systemd`` shows the state of a service.
 """

@@ -1,9 +1,8 @@
 """The exception that users see as one line instead of a traceback."""
 
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-if TYPE_CHECKING:
-    from cursus.evidence.directory import LogDirectoryError
+lazy from cursus.evidence.directory import LogDirectoryError
 
 
 class Failure(Exception):

@@ -5,6 +5,7 @@ from functools import lru_cache
 
 from cursus.console.display import CutText, mark_payload, safe_bytes, safe_text
 from inspect_db.values import from_name, name_bytes
+lazy from inspect_db.schema.columns import column_kind
 
 
 def format_cell(value: object, limit: int | None, column: str = "") -> str:
@@ -27,8 +28,6 @@ def mark_cut_payload(payload: object, size: object) -> object:
 @lru_cache(maxsize=1024)
 def _is_payload(column: str, first_character: str) -> bool:
     """Does a column have payloads? Under an alias, only an object or an array is taken for one."""
-    from inspect_db.schema.columns import column_kind  # loads SQLite, which --help does not need
-
     words = re.findall(r"\w+", column.lower())
     if "payload" in words or "record_json" in words:
         return True

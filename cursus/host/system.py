@@ -115,8 +115,8 @@ def _create_fork_flag() -> _ForkFlag:
     """
     if sys.platform == "linux":
         with suppress(ImportError, OSError):
-            import ctypes
-            import mmap
+            import ctypes  # noqa: PLC0415
+            import mmap  # noqa: PLC0415
 
             page = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
             try:

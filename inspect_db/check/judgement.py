@@ -39,13 +39,14 @@ from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.db.database import database_version, read_connection
-from inspect_db.db.record_reader import SqlConnection
 from inspect_db.failure import Failure
-from inspect_db.migrations import SCHEMA_VERSION
-from inspect_db.schema.coverage import coverage_of
-from inspect_db.schema.unrecorded import OLD_VERDICT, is_unrecorded
 from inspect_db.values import from_name, from_number_or_none
+lazy from inspect_db.db.database import database_version, read_connection
+lazy from inspect_db.db.record_reader import SqlConnection
+lazy from inspect_db.migrations import SCHEMA_VERSION
+lazy from inspect_db.schema.coverage import coverage_of
+lazy from inspect_db.schema.unrecorded import OLD_VERDICT, is_unrecorded
+lazy from inspect_db.sources.report_replay import replay
 
 _NO_STEPS_NOTE = (
     "note: the recovery steps of the release that built this database are out of date, and are "
@@ -157,8 +158,6 @@ def judge(
                     logger.warning("warning: %s", OLD_VERDICT)
                 return stored
         if source.reports is not None:
-            from inspect_db.sources.report_replay import replay
-
             return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
         location = (
             source.require_files() if allow_topic_directory else source.require_whole_directory()

@@ -9,7 +9,7 @@ The checks are in :mod:`inspect_db.recovery.checks`.
 import json
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 import click
 
@@ -26,10 +26,10 @@ from inspect_db.recovery.checks import (
     check_recovery,
     commit_and_restart,
 )
-
-if TYPE_CHECKING:
-    from cursus.client import Client
-    from cursus.formats.recovery.expectations import Expectations
+lazy from cursus.client import Client, CursusError
+lazy from cursus.client.network.address import parse_address
+lazy from cursus.formats.recovery.expectations import Expectations, decode
+lazy from cursus.host.user_files import read_limited
 
 
 async def wait_for_restart(client: Client, restart_seconds: float) -> str | None:
@@ -37,8 +37,6 @@ async def wait_for_restart(client: Client, restart_seconds: float) -> str | None
 
     Return ``None`` if the broker restarted in time, and otherwise an error message.
     """
-    import asyncio
-
     loop = asyncio.get_running_loop()
     deadline = loop.time() + restart_seconds
     connection = await client.connect(deadline)
@@ -57,8 +55,6 @@ def _run_checks(
     target: Target, health: str, metrics: str, expected: Expectations, restart_seconds: float
 ) -> Checks:
     """Run all checks. The HTTP requests are outside the event loop, so Ctrl-C ends them at once."""
-    import asyncio
-
     checks = Checks()
     check_ready(checks, health)
     check_recovery(checks, metrics)
@@ -119,11 +115,6 @@ def command(
     The exit code is 0 if all checks succeeded, 1 if a check failed, and 3 if a check was not
     possible.
     """
-    from cursus.client import CursusError
-    from cursus.client.network.address import parse_address
-    from cursus.formats.recovery.expectations import decode
-    from cursus.host.user_files import read_limited
-
     try:
         expected = decode(read_limited(expect))
     except OSError as error:

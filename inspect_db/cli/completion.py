@@ -3,6 +3,7 @@
 from typing import Final
 
 import click
+lazy from click.shell_completion import get_completion_class, shell_complete
 
 #: Environment variable that the shell sets when it requests completions.
 VARIABLE: Final = "_INSPECT_DB_COMPLETE"
@@ -23,8 +24,6 @@ def command(shell: str) -> None:
       eval "$(inspect-db completion zsh)"
       inspect-db completion fish > ~/.config/fish/completions/inspect-db.fish
     """
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     program = click.get_current_context().find_root().command
@@ -33,6 +32,4 @@ def command(shell: str) -> None:
 
 def print_completions(program: click.Command, instruction: str) -> int:
     """Print the completions for a shell, and return the exit code."""
-    from click.shell_completion import shell_complete
-
     return shell_complete(program, {}, "inspect-db", VARIABLE, instruction)

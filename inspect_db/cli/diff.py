@@ -5,6 +5,8 @@ import click
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH, as_of_option
 from inspect_db.cli.output import print_lines, write_json
+lazy from inspect_db.diff import compare
+lazy from inspect_db.diff.result import EXIT_CODES
 
 
 @click.command("diff")
@@ -29,9 +31,6 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
     The exit code is 0 if A and B are equal, and 3 if they differ. It is 6 if no difference was
     found, but not everything could be compared.
     """
-    from inspect_db.diff import compare
-    from inspect_db.diff.result import EXIT_CODES
-
     with stage("comparing"):
         comparison = compare(a, b, as_of)
     if as_json:

@@ -5,6 +5,8 @@ import click
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_rows
+lazy from inspect_db.db import digest
+lazy from inspect_db.db.database import read_connection
 
 
 @click.command("digest")
@@ -22,9 +24,6 @@ def command(database: str, tables: bool) -> None:
     Example:
       inspect-db digest broker.db
     """
-    from inspect_db.db import digest
-    from inspect_db.db.database import read_connection
-
     with read_connection(database) as connection:
         with stage("reading"):
             result = list(digest.table_digests(connection)) if tables else digest.digest(connection)

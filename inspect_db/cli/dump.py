@@ -1,7 +1,6 @@
 """``inspect-db dump``: decode one file, record by record."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -9,10 +8,12 @@ from cursus.console.display import safe_text, strict_json
 from cursus.layout import DECODED_KINDS, FileKind
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_lines, print_message
-
-if TYPE_CHECKING:
-    from cursus.catalogue.findings import Finding
-    from inspect_db.files.dump import Row
+lazy from cursus.catalogue.findings import Finding
+lazy from cursus.replay import verdict_text
+lazy from inspect_db import sources
+lazy from inspect_db.files import dump
+lazy from inspect_db.files.dump import Row
+lazy from inspect_db.incident import verdict
 
 
 @click.command("dump")
@@ -49,11 +50,6 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
     Example:
       inspect-db dump /var/lib/cursus/__transaction_state.journal --jsonl
     """
-    from cursus.catalogue.findings import Finding
-    from cursus.replay import verdict_text
-    from inspect_db import sources
-    from inspect_db.files import dump
-    from inspect_db.incident import verdict
 
     def emit(item: Row | Finding) -> None:
         if isinstance(item, Finding) and jsonl:

@@ -1,7 +1,5 @@
 """``inspect-db export``: write the tables of a database as Parquet."""
 
-from typing import TYPE_CHECKING
-
 import click
 from click.core import ParameterSource
 
@@ -11,10 +9,10 @@ from inspect_db.cli.options import PATH, as_of_option, config_option, records_op
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
 from inspect_db.failure import Failure
-
-if TYPE_CHECKING:
-    from cursus.replay.startup_config import StartupConfig
-    from inspect_db.load import RecordsMode
+lazy from cursus.replay.startup_config import StartupConfig
+lazy from inspect_db import sources
+lazy from inspect_db.fleet.exports import export
+lazy from inspect_db.load import BuildOptions, RecordsMode
 
 folder_option = click.option(
     "-o",
@@ -82,10 +80,6 @@ def command(
 
     The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
     """
-    from inspect_db import sources
-    from inspect_db.fleet.exports import export
-    from inspect_db.load import BuildOptions
-
     if broker == "":
         raise click.UsageError("--broker needs a name")
     require_module("pyarrow")

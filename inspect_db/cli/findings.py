@@ -6,7 +6,6 @@ position. Findings with the severity ``info`` are called notes.
 
 import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -20,10 +19,10 @@ from inspect_db.cli.output import (
     print_message,
     write_rows,
 )
-
-if TYPE_CHECKING:
-    from cursus.catalogue.findings import Finding
-    from cursus.replay.startup_config import StartupConfig
+lazy from cursus.catalogue.findings import Finding
+lazy from cursus.replay import verdict_text
+lazy from cursus.replay.startup_config import StartupConfig
+lazy from inspect_db.incident import verdict
 
 
 @click.command("findings")
@@ -45,8 +44,6 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
     Example:
       inspect-db findings /var/lib/cursus --csv > findings.csv
     """
-    from inspect_db.incident import verdict
-
     findings = run_startup_check(log_dir, config, as_of, allow_topic_directory=True).findings
     if form != "table":
         rows = (tuple(verdict.finding_row(item).values()) for item in findings)
@@ -81,8 +78,6 @@ def _format_summary(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 def _format_finding(item: Finding) -> Iterator[str]:
-    from cursus.replay import verdict_text
-
     step = f"step {item.step}" if item.step else "-"
     yield f"{item.severity:<8}{step:<8}{item.effect:<13}{item.code}"
     yield " " * 8 + verdict_text.format_location(item, length=False)

@@ -7,7 +7,7 @@ must report for them. :mod:`inspect_db.fixtures` does the work.
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from click.core import ParameterSource
@@ -19,10 +19,12 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, as_of_option, config_option
 from inspect_db.cli.output import print_message, write_json
-
-if TYPE_CHECKING:
-    from cursus.replay.startup_config import StartupConfig
-    from inspect_db.fixtures.runner import Outcome
+lazy from cursus.replay.startup_config import StartupConfig
+lazy from inspect_db.check import judgement
+lazy from inspect_db.fixtures import capture, runner
+lazy from inspect_db.fixtures import update as updating
+lazy from inspect_db.fixtures.runner import Outcome
+lazy from inspect_db.sources.cases import case
 
 _DEFAULT_FOLDER: Final = "fixtures"
 
@@ -103,9 +105,6 @@ def new(
       inspect-db fixture new /var/lib/cursus lost-commits --into cases --reduce --redact
       inspect-db fixture new logs losses --into cases --reduce --keep-sql offset_losses
     """
-    from inspect_db.check import judgement
-    from inspect_db.fixtures import capture
-
     source = click.get_current_context().get_parameter_source("time_limit")
     if source is not ParameterSource.DEFAULT and not reduce:
         raise click.UsageError("--time-limit needs --reduce.")
@@ -158,10 +157,6 @@ def check(directory: str, as_json: bool, update: bool) -> int:
 
     The exit code is 0 if all cases pass, and 1 otherwise.
     """
-    from inspect_db.fixtures import runner
-    from inspect_db.fixtures import update as updating
-    from inspect_db.sources.cases import case
-
     outcomes = []
     root = Path(directory)
     source = click.get_current_context().get_parameter_source("directory")

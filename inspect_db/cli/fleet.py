@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -23,9 +23,13 @@ from inspect_db.cli.export import folder_option, force_option, list_set_flags, p
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, print_message, write_json, write_rows
 from inspect_db.extras import require_module
-
-if TYPE_CHECKING:
-    from inspect_db.fleet.board import StatusLine
+lazy from cursus import layout
+lazy from inspect_db.fleet import board, exports, processes
+lazy from inspect_db.fleet.board import StatusLine
+lazy from inspect_db.fleet.cluster import run_on_cluster
+lazy from inspect_db.fleet.query import run_query
+lazy from inspect_db.load import BuildOptions
+lazy from inspect_db.schema.leading_columns import find_leading_columns
 
 
 @click.group("fleet", cls=Group)
@@ -130,9 +134,6 @@ def query(folder: str, sql: str, form: Format) -> None:
       inspect-db fleet query exports --sql "select broker, verdict from build"
     """
     require_module("duckdb")
-    from inspect_db.fleet.query import run_query
-    from inspect_db.schema.leading_columns import find_leading_columns
-
     with _default_signal_handlers(), run_query(folder, sql) as result:
         essential = find_leading_columns(result.columns)
         count = write_rows(result.columns, result.rows, form, essential=essential)
@@ -167,10 +168,6 @@ def _run_tasks(
     **build_options: Any,
 ) -> int:
     """Check each source, and export it if ``export_dir`` is set. Return the worst exit code."""
-    from cursus import layout
-    from inspect_db.fleet import board, exports, processes
-    from inspect_db.load import BuildOptions
-
     if scheduler is not None and (jobs is not None or not scheduler.strip()):
         raise click.UsageError("--scheduler needs an address, and cannot be used with --jobs")
     if not all(name.strip() for name in paths):
@@ -189,8 +186,6 @@ def _run_tasks(
         )
     else:
         require_module("distributed")
-        from inspect_db.fleet.cluster import run_on_cluster
-
         result_stream = run_on_cluster(tasks, scheduler, timeout)
     with closing(result_stream):
         results = board.sort_worst_first(_collect_with_progress(result_stream, len(tasks)))

@@ -5,6 +5,7 @@ import click
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import evidence_argument
 from inspect_db.cli.output import Format, format_options, print_message, write_rows
+lazy from inspect_db.files.inventory import COLUMNS, list_files
 
 
 @click.command("inventory")
@@ -22,8 +23,6 @@ def command(log_dir: tuple[str, ...], form: Format) -> None:
     Example:
       inspect-db inventory /var/lib/cursus --json
     """
-    from inspect_db.files.inventory import COLUMNS, list_files
-
     columns = ("type", "kind", "size", "path") if form == "table" else COLUMNS
     rows = list_files(log_dir)
     count = write_rows(columns, ([row[name] for name in columns] for row in rows), form)

@@ -7,6 +7,7 @@ import click
 
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_json
+lazy from inspect_db.datasette import metadata
 
 
 @click.command("metadata")
@@ -22,6 +23,4 @@ def command(database: str) -> None:
       inspect-db metadata broker.db > metadata.json
       datasette broker.db --metadata metadata.json
     """
-    from inspect_db.datasette import metadata
-
     write_json(metadata.build_metadata_file(database))

@@ -5,6 +5,8 @@ import click
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message
+lazy from inspect_db.load.migrate import migrate
+lazy from inspect_db.migrations import SCHEMA_VERSION
 
 
 @click.command("migrate")
@@ -26,9 +28,6 @@ def command(old: str, output: str) -> None:
     Example:
       inspect-db migrate incident.db -o incident-migrated.db
     """
-    from inspect_db.load.migrate import migrate
-    from inspect_db.migrations import SCHEMA_VERSION
-
     with stage("migrating"):
         result = migrate(old, output)
     print_message(f"Migrated {old} from schema {result.old_version} to {SCHEMA_VERSION}: {output}")

@@ -5,22 +5,23 @@ SQL prompt uses the same functions for ``.queries``.
 """
 
 import sys
-from typing import TYPE_CHECKING
 
 import click
 from click.shell_completion import CompletionItem
 
 from cursus.console.terminal import terminal_width
 from inspect_db.cli.output import print_lines, print_message, write_json
-
-if TYPE_CHECKING:
-    from inspect_db.sql.catalogue import NamedQuery, Parameter
+lazy from inspect_db.sql.catalogue import (
+    NamedQuery,
+    Parameter,
+    get,
+    group_by_occasion,
+    named_queries,
+)
 
 
 def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
     """The names of queries, for shell completion."""
-    from inspect_db.sql.catalogue import named_queries
-
     return [
         CompletionItem(query.name, help=query.question)
         for query in named_queries().values()
@@ -39,8 +40,6 @@ def command(name: str | None, as_json: bool) -> None:
       inspect-db queries
       inspect-db queries unread
     """
-    from inspect_db.sql.catalogue import get, named_queries
-
     queries = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
         write_json([query.json() for query in queries])
@@ -54,8 +53,6 @@ def command(name: str | None, as_json: bool) -> None:
 
 def list_queries() -> None:
     """Print a line for each query: its question, or its title if the terminal is too narrow."""
-    from inspect_db.sql.catalogue import group_by_occasion, named_queries
-
     name_width = max(map(len, named_queries()))
     needed_width = name_width + 4 + max(len(query.question) for query in named_queries().values())
     width = terminal_width(sys.stdout)

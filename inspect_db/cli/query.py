@@ -22,14 +22,16 @@ from inspect_db.cli.options import (
 from inspect_db.cli.output import Format, format_options, print_message, write_query_result
 from inspect_db.cli.queries import complete_query_name
 from inspect_db.failure import Failure
+lazy from inspect_db.cli.query_source import QuerySource
+lazy from inspect_db.schema import schema_objects
+lazy from inspect_db.sql.catalogue import get_query_or_table, named_queries
+lazy from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
 _OPTIONS_WITH_VALUES: Final = {"-p", "--parameter", "--attach", "--evidence", "--sql"}
 
 
 def _complete_parameter(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
     """The parameters of the given query, for shell completion."""
-    from inspect_db.sql.catalogue import named_queries
-
     # If a line ends with an option that has no value yet, click does not parse the other words.
     words = os.environ.get("COMP_WORDS", "").split()
     return [
@@ -42,9 +44,6 @@ def _complete_parameter(_: click.Context, __: click.Parameter, prefix: str) -> l
 
 def explain_stray_parameter(error: click.UsageError, words: Sequence[str]) -> str | None:
     """Return a hint if the user has written a parameter without ``-p``."""
-    from inspect_db.schema import schema_objects
-    from inspect_db.sql.catalogue import named_queries
-
     if isinstance(error, click.NoSuchOption):
         known = {item.name for query in named_queries().values() for item in query.parameters}
         known.update(*(schema_objects()[it].columns for it in words if it in schema_objects()))
@@ -61,9 +60,6 @@ def explain_stray_parameter(error: click.UsageError, words: Sequence[str]) -> st
 def _require_database_first(database: str, name: str | None) -> None:
     if os.path.exists(database):
         return
-    from inspect_db.schema import schema_objects
-    from inspect_db.sql.catalogue import named_queries
-
     names = {*named_queries(), *schema_objects()}
     if database in names and name not in names:
         path = quote(name) if name else "DATABASE"
@@ -124,10 +120,6 @@ def command(
         raise click.UsageError("pass either the name of a query or --sql")
     check_history_applies(history, database)
     values = parse_parameters(parameter_words)
-    from inspect_db.cli.query_source import QuerySource
-    from inspect_db.sql.catalogue import get_query_or_table
-    from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
-
     query: AnyQuery = sql or ""
     if name is not None:
         query = get_query_or_table(name)

@@ -11,14 +11,15 @@ from contextlib import ExitStack
 
 import apsw
 
-from inspect_db import sources
 from inspect_db.cli.output import print_message
 from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
-from inspect_db.sources.cases import choose_time_and_config
-from inspect_db.sources.extract import private_folder
 from inspect_db.sql.notes.causes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import AnyQuery, open_for_queries
+lazy from inspect_db import sources
+lazy from inspect_db.load import BuildError, BuildOptions, build
+lazy from inspect_db.sources.cases import choose_time_and_config
+lazy from inspect_db.sources.extract import private_folder
 
 
 class QuerySource(ExitStack):
@@ -69,8 +70,6 @@ class QuerySource(ExitStack):
         source = self._source
         if source.kind == "database":
             return source.location.path
-        from inspect_db.load import BuildError, BuildOptions, build
-
         if sys.stderr is not None and sys.stderr.isatty():
             what = "a temporary database with payloads" if with_payloads else "a temporary database"
             print_message(f"building {what}; `inspect-db build` creates a permanent one")

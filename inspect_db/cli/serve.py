@@ -10,9 +10,9 @@ to direct requests from this machine.
 import os
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
+lazy import uvicorn
 
 from inspect_db.cli.options import (
     PATH,
@@ -22,9 +22,8 @@ from inspect_db.cli.options import (
 )
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
-
-if TYPE_CHECKING:
-    from inspect_db.datasette.allowed_hosts import HostRules
+lazy from inspect_db.datasette import allowed_hosts, server
+lazy from inspect_db.datasette.allowed_hosts import HostRules
 
 
 @click.command("serve")
@@ -98,11 +97,7 @@ def command(
         raise click.UsageError("--base-url must begin and end with /")
     check_history_has_one_source(history, database)
     check_history_applies(history, database[0])
-    from inspect_db.datasette import server
-
     require_module("datasette")
-    from inspect_db.datasette import allowed_hosts
-
     host_rules = allowed_hosts.HostRules(
         frozenset(map(allowed_hosts.allowed_name, allowed_names)), print_message
     )
@@ -147,8 +142,6 @@ def _serve(
     compare_with: str | None,
 ) -> None:
     """Run the server until Ctrl-C."""
-    from inspect_db.datasette import server
-
     directory, name = os.path.split(os.path.abspath(database))
     os.chdir(directory)  # Datasette then shows only the name of the file, not its path
     if compare_with is not None:
@@ -164,8 +157,6 @@ def _serve(
             server.instance(name, evidence=None, base_url=base_url, compare_with=compare_with)
         )
     application = host_rules.guard(server.make_application(datasette), remote_application)
-    import uvicorn
-
     with server.listen(host, port) as listener:
         url_host = f"[{host}]" if ":" in host else host
         url = f"http://{url_host}:{listener.getsockname()[1]}{server.overview_path(datasette)}"

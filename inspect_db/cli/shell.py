@@ -9,9 +9,12 @@ import sys
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy import apsw
+lazy from prompt_toolkit import PromptSession
+lazy from prompt_toolkit.completion import WordCompleter
 
 from cursus.console.display import safe_text
 from cursus.formats import utf8
@@ -26,10 +29,13 @@ from inspect_db.cli.options import (
 from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_query_result
 from inspect_db.cli.queries import describe_query, list_queries
 from inspect_db.failure import Failure
-
-if TYPE_CHECKING:
-    from inspect_db.cli.query_source import QuerySource
-    from inspect_db.sql.session import AnyQuery
+lazy from inspect_db.cli.query_source import QuerySource
+lazy from inspect_db.schema import schema_objects
+lazy from inspect_db.sql import catalogue, functions
+lazy from inspect_db.sql.catalogue import QueryError
+lazy from inspect_db.sql.lexer import end_comments
+lazy from inspect_db.sql.session import AnyQuery, run_query
+lazy from inspect_db.sql.user_tables import list_user_tables, read_columns
 
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",
@@ -81,8 +87,6 @@ def command(
 
     The exit code is 1 if a statement from a pipe or a file fails, otherwise 0.
     """
-    from inspect_db.cli.query_source import QuerySource
-
     check_history_applies(history, database)
     with QuerySource(database, evidence, parse_parameters(attached), history) as source:
         source.connect()
@@ -126,10 +130,6 @@ class Shell:
 
     def _add_line(self, line: str) -> None:
         """Add a line of SQL, and run each statement that ends in it."""
-        import apsw
-
-        from inspect_db.sql.lexer import end_comments
-
         for part in _AFTER_SEMICOLON.split(line if line.endswith("\r") else f"{line}\n"):
             self.pending_sql += part
             try:
@@ -145,8 +145,6 @@ class Shell:
 
     def _execute(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
-        from inspect_db.sql.catalogue import QueryError
-
         try:
             if text.startswith("."):
                 self._run_command(text)
@@ -161,16 +159,11 @@ class Shell:
             print_message("interrupted")
 
     def _run_query(self, query: AnyQuery, values: Mapping[str, str]) -> None:
-        from inspect_db.sql.session import run_query
-
         result = run_query(self._source.connect(query), query, values, entered_as_text=False)
         name = "" if isinstance(query, str) else query.name
         write_query_result(result, self._form, full_table_option=".wide", name=name)
 
     def _run_named_query(self, name: str, parameter_text: str) -> None:
-        from inspect_db.schema import schema_objects
-        from inspect_db.sql import catalogue
-
         query = catalogue.get_query_or_table(name)
         if isinstance(query, catalogue.Table):
             parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
@@ -180,10 +173,6 @@ class Shell:
         self._run_query(query, values)
 
     def _run_command(self, line: str) -> None:
-        from inspect_db.schema import schema_objects
-        from inspect_db.sql import catalogue
-        from inspect_db.sql.user_tables import list_user_tables, read_columns
-
         name, *words = line.split()
         match name, *words:
             case (".tables",):
@@ -242,9 +231,6 @@ def _parse_query_parameters(text: str, parameter_names: Sequence[str]) -> dict[s
 
 def completion_words() -> list[str]:
     """The words that the shell completes: tables, views, columns, functions and SQL keywords."""
-    from inspect_db.schema import schema_objects
-    from inspect_db.sql import catalogue, functions
-
     words = {*_SQL_WORDS, *(name.partition(" ")[0] for name in _COMMANDS)}
     words |= {f"{name}(" for name in functions.FUNCTIONS}
     for item in schema_objects().values():
@@ -278,9 +264,6 @@ def _read_piped_lines() -> Iterator[str]:
 
 def _read_terminal_lines(shell: Shell) -> Iterator[str]:
     """Yield the lines that a person types on the terminal."""
-    from prompt_toolkit import PromptSession
-    from prompt_toolkit.completion import WordCompleter
-
     session: PromptSession[str] = PromptSession(
         completer=WordCompleter(completion_words(), ignore_case=True)
     )

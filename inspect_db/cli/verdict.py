@@ -4,16 +4,16 @@
 and chooses the exit code.
 """
 
-from typing import TYPE_CHECKING
-
 import click
 
 from inspect_db.cli import options
 from inspect_db.cli.output import print_lines, write_json
 from inspect_db.failure import Failure
-
-if TYPE_CHECKING:
-    from cursus.replay.startup_config import StartupConfig
+lazy from cursus.console.terminal import Command
+lazy from cursus.replay.startup_config import StartupConfig
+lazy from inspect_db import sources
+lazy from inspect_db.incident import restoring, verdict
+lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 
 
 @click.command("verdict")
@@ -73,11 +73,6 @@ def command(
     A monitor should use --strict, because the verdict STARTS, BUT DATA MAY BE MISSING also exits
     with 0.
     """
-    from cursus.console.terminal import Command
-    from inspect_db import sources
-    from inspect_db.incident import restoring, verdict
-    from inspect_db.sources.cases import NOT_THE_ORIGINAL
-
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta

@@ -3,7 +3,6 @@
 import os
 import time
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,10 +15,9 @@ from inspect_db.cli.options import (
     records_option,
 )
 from inspect_db.cli.output import print_message
-
-if TYPE_CHECKING:
-    from cursus.replay.startup_config import StartupConfig
-    from inspect_db.load import RecordsMode
+lazy from cursus.replay.startup_config import StartupConfig
+lazy from inspect_db.load import BuildOptions, RecordsMode
+lazy from inspect_db.load.watch import watch
 
 
 @click.command("watch")
@@ -57,8 +55,6 @@ def command(
 
     The command runs until Ctrl-C or SIGTERM, and then exits with 0.
     """
-    from inspect_db.load import BuildOptions
-    from inspect_db.load.watch import watch
 
     def print_change(text: str) -> None:
         timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -17,6 +17,8 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+lazy from datasette.utils.asgi import Response
+
 from cursus.console.display import safe_text
 from cursus.host.system import UNIX
 from cursus.replay.partial import REPORTS
@@ -26,6 +28,12 @@ from inspect_db.db.database import connect_as_stored, read_source_path, require_
 from inspect_db.db.record_reader import open_directory
 from inspect_db.extras import require_module
 from inspect_db.failure import Failure
+lazy from inspect_db.datasette import databases
+lazy from inspect_db.datasette.databases import PLUGIN, list_ours, reopen_ours
+lazy from inspect_db.datasette.urls import page_urls
+lazy from inspect_db.load import BuildError, BuildOptions, build
+lazy from inspect_db.sources.cases import choose_time_and_config
+lazy from inspect_db.sources.extract import private_folder
 
 #: Datasette's default is one second, which is too short for queries that read all records.
 TIME_LIMIT_MS: Final = 5000
@@ -69,10 +77,6 @@ def open_or_build(
 
 
 def _build_temporary(source: sources.Source, history: Sequence[str], stack: ExitStack) -> str:
-    from inspect_db.load import BuildError, BuildOptions, build
-    from inspect_db.sources.cases import choose_time_and_config
-    from inspect_db.sources.extract import private_folder
-
     # Datasette puts the name of the file into every URL.
     stem = os.path.basename(source.archive or source.name).lstrip(".").partition(".")[0]
     name = re.sub(r"[^A-Za-z0-9-]+", "-", stem)[:60].strip("-") or "evidence"
@@ -117,8 +121,6 @@ def instance(
     """
     require_module("datasette")
     application = importlib.import_module("datasette.app")
-    from inspect_db.datasette.databases import PLUGIN, list_ours, reopen_ours
-
     config: dict[str, Any] = {}
     if evidence is not None:
         os.environ[EVIDENCE] = os.path.abspath(evidence)
@@ -151,9 +153,6 @@ def instance(
 
 def overview_path(datasette: Any) -> str:
     """Path of the first page of the database."""
-    from inspect_db.datasette import databases
-    from inspect_db.datasette.urls import page_urls
-
     return next(page_urls(datasette, item).home for _, item in databases.list_ours(datasette))
 
 
@@ -162,8 +161,6 @@ def make_application(datasette: Any) -> Any:
 
     The plugin does not redirect, because the first page of another Datasette is not ours.
     """
-    from datasette.utils.asgi import Response
-
     application, roots = datasette.app(), {"/", datasette.setting("base_url")}
     overview = overview_path(datasette)
 

@@ -5,7 +5,6 @@ an earlier release may be all that is left of a log directory, so it is never ch
 through a temporary copy that has the current schema (:mod:`inspect_db.migrations`).
 """
 
-import logging
 import os
 import tempfile
 import threading
@@ -14,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Final
 from urllib.parse import quote
+lazy import logging
 
 import apsw
 
@@ -24,9 +24,10 @@ from cursus.evidence.fs.files import read_head
 from cursus.host.system import UNIX
 from inspect_db.failure import Failure
 from inspect_db.migrations import READABLE_VERSIONS, SCHEMA_VERSION
-from inspect_db.sources import find_enclosing_archive
-from inspect_db.sources.extract import private_folder
 from inspect_db.values import from_name
+lazy from inspect_db.migrations.chain import write_migrated
+lazy from inspect_db.sources import find_enclosing_archive
+lazy from inspect_db.sources.extract import private_folder
 
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
@@ -142,8 +143,6 @@ def write_migrated_copy(path: str, copy_path: str) -> list[str]:
     Raises :class:`DatabaseFileError` for a problem of the database. If the file cannot be written,
     it raises ``OSError``, ``apsw.FullError`` or ``apsw.IOError``.
     """
-    from inspect_db.migrations.chain import write_migrated
-
     os.close(os.open(copy_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     try:
         with closing(connect_as_stored(path)) as original:

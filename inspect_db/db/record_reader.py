@@ -21,28 +21,28 @@ If a check fails, :class:`ReadRefused` is raised.
 A *frame* is a record with its 4-byte length prefix.
 """
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import hashlib
 
 from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
-from cursus.evidence.detect import require_log_directory
-from cursus.evidence.errors import LogDirectoryError
-from cursus.evidence.fs.files import EvidenceFile
-from cursus.evidence.fs.location import Location
 from cursus.formats import record as codec
-from cursus.formats.metadata.aggregate_files import VERSION_LENGTH
-from cursus.formats.segment import older_records
 from inspect_db.failure import Failure
 from inspect_db.schema import SqlConnection as SqlConnection
 from inspect_db.values import from_name, from_number, name_bytes, to_sql_name_or_none
+lazy from cursus.evidence.detect import require_log_directory
+lazy from cursus.evidence.directory import LogDirectory
+lazy from cursus.evidence.errors import LogDirectoryError
+lazy from cursus.evidence.fs.files import EvidenceFile
+lazy from cursus.evidence.fs.location import Location
+lazy from cursus.formats.metadata.aggregate_files import VERSION_LENGTH
+lazy from cursus.formats.segment import older_records
+lazy from cursus.replay.interfaces import UnreadableError
 
 # This module imports the code that opens files only when it is used, because that code needs NumPy
 # and most queries read only the database.
-if TYPE_CHECKING:
-    from cursus.evidence.directory import LogDirectory
 
 _PREFIX_BYTES: Final = 4
 _REBUILD_ADVICE: Final = "build the database again to see the current content"
@@ -61,8 +61,6 @@ def open_directory(log_dir: str | Location, *, walk: bool = True) -> LogDirector
 
     If ``walk`` is false, the files in the directory are not listed.
     """
-    from cursus.evidence.directory import LogDirectory
-
     try:
         if isinstance(log_dir, str):
             require_log_directory(log_dir)
@@ -86,9 +84,6 @@ class EvidenceReader:
 
     def open(self, path: str) -> EvidenceFile:
         """Open a file below the directory. Raises :class:`ReadRefused`."""
-        from cursus.evidence.directory import LogDirectory
-        from cursus.replay.interfaces import UnreadableError
-
         if self._directory is not None and not self._directory.is_still_at(self.log_dir):
             self.close()
         try:

@@ -9,7 +9,7 @@ inspect`` prints. A database stores that document, and the web interface serves 
 
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from cursus.evidence.directory import LogDirectory
 from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
@@ -18,9 +18,8 @@ from inspect_db.db.database import read_connection
 from inspect_db.db.record_reader import SqlConnection, open_directory
 from inspect_db.failure import Failure
 from inspect_db.values import DIGITS, from_name, from_number, from_number_or_none
-
-if TYPE_CHECKING:
-    from inspect_db.sources.reports import Reports
+lazy from inspect_db.load.tables.stored_inventory import add_consumer_records
+lazy from inspect_db.sources.reports import Reports
 
 COLUMNS: Final = (
     *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
@@ -134,10 +133,6 @@ def reference_inventory(connection: SqlConnection, *, max_bytes: int | None = No
             f"{max_bytes >> 20} MiB; "
             "`cursus-storage manifest inspect` prints it"
         )
-    from inspect_db.load.tables.stored_inventory import (
-        add_consumer_records,  # imports the whole loader
-    )
-
     try:
         return add_consumer_records(connection, document)
     except (ValueError, TypeError, AttributeError, LookupError) as error:

@@ -35,6 +35,8 @@ from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.notes.gaps import find_gaps, summarise_gaps
+lazy from inspect_db.fleet import tables
+lazy from inspect_db.fleet.tables import has_rows
 
 #: This subdirectory identifies an export directory.
 _MARKER_DIRECTORY: Final = "exports"
@@ -76,8 +78,6 @@ def export(
     Without ``force``, a source that is empty or has unreadable files does not replace an export
     that has data. Raises :class:`NotReplaced`, any other :class:`Failure`, and ``OSError``.
     """
-    from inspect_db.fleet import tables
-
     with ExitStack() as stack:
         source = stack.enter_context(sources.open_source(path_or_source))
         if source.kind != "reports":
@@ -172,8 +172,6 @@ def _publish(folder: str, staging: str, key: str, reason_to_keep_old: str) -> No
     If ``reason_to_keep_old`` is not empty, raise :class:`NotReplaced` instead of replacing an
     export with data.
     """
-    from inspect_db.fleet.tables import has_rows
-
     for name in _list_names(staging):
         with open(os.path.join(staging, name), "rb") as file:
             sync_to_disk(file.fileno())

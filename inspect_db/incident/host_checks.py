@@ -38,6 +38,8 @@ from cursus.replay.written_files import (
 )
 from inspect_db.check.assessment import Assessment, Incident, Offer
 from inspect_db.check.steps import PlannedStep, to_rows
+lazy from cursus.evidence.ownership import explain_protected_path
+lazy from inspect_db.incident import output_folder
 
 #: The kinds of the optional steps that this module creates.
 KINDS: Final = frozenset({"permissions", "space", "unfinished_replace", "hard_links"})
@@ -216,8 +218,6 @@ def _offer_free_space(
     settings: Mapping[str, Any],
 ) -> Offer:
     """Advise on a full disk."""
-    from inspect_db.incident import output_folder  # a healthy directory does not need it
-
     fact = f"{shortage.offer_type.fact}: {shortage.detail}."
     df_command = f"df {shortage.df_option} {quote(root)}"
     size = output_folder.sum_file_sizes(evidence)
@@ -282,10 +282,6 @@ def _offer_permissions(
         text, command = warning
         yield Offer("permissions", f"{text} If that is the broker's account, run as root:", command)
         return
-    from cursus.evidence.ownership import (
-        explain_protected_path,  # a healthy directory does not need it
-    )
-
     first = "the log directory" if denied[0] == "." else denied[0]
     more = f" and {format_quantity(len(denied) - 1, 'more file')}" if len(denied) > 1 else ""
     text = (

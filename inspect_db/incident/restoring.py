@@ -29,6 +29,7 @@ from inspect_db.check.judgement import Judgement
 from inspect_db.check.steps import lay_out
 from inspect_db.failure import Failure
 from inspect_db.sources.series import list_series
+lazy from inspect_db.bootstrap.cutover import START, format_input_options, replace_command
 
 _IS_BACKUP: Final = "is_backup"
 _SERIES_HAS_BACKUPS: Final = "series_has_backups"
@@ -103,8 +104,6 @@ def _is_configured(location: Location, settings: Mapping[str, Any]) -> bool:
 
 def _is_healthy(plan: Plan, assessment: Assessment) -> bool:
     """Would a start be all that these files need?"""
-    from inspect_db.bootstrap.cutover import START
-
     return (
         plan.verdict in {"starts_clean", "starts_with_repairs"}
         and not (find_backup_change(plan.findings) or find_signs_of_loss(plan.findings))
@@ -144,8 +143,6 @@ def _describe_backup(
 
 
 def _explain_restore(location: Location, log_dir: str, config: str | None) -> Iterator[str]:
-    from inspect_db.bootstrap.cutover import replace_command
-
     source = "UNPACKED" if location.is_copy else location.name
     command = replace_command(log_dir, source, "ARCHIVE", config, execute=False)
     yield "A restore discards everything that the broker has written since."
@@ -179,8 +176,6 @@ def refuse_missing_directory(
 
 def _point_to_series(log_dir: str, settings: Mapping[str, Any], config: str | None) -> Offer | None:
     """Return the notice for an empty directory, unless the broker has never had a backup."""
-    from inspect_db.bootstrap.cutover import format_input_options
-
     if not (series := settings.get("backup_series_dir")):
         return None
     series = os.path.abspath(series)

@@ -77,6 +77,9 @@ from inspect_db.check.steps import find_command
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, host_checks, restoring, retention, text
 from inspect_db.sources import Source
+lazy from inspect_db.incident import brief
+lazy from inspect_db.incident.assess import assess
+lazy from inspect_db.incident.way_out import CommandContext
 
 EXIT_CODES: Final[Mapping[str, int]] = {
     "starts_clean": 0,
@@ -255,10 +258,6 @@ def assess_safely(
             or (plan.in_use and list_deleted_files(plan.log_dir))
         ):
             return Assessment(), (), False, Scrub()
-        # Imported late, because a healthy directory does not need these modules.
-        from inspect_db.incident.assess import assess
-        from inspect_db.incident.way_out import CommandContext
-
         context = CommandContext(
             plan.log_dir,
             settings,
@@ -480,8 +479,6 @@ def _format_assessed(
     notes: Sequence[str] = ()
     footnotes: Mapping[Offer, str] = {}
     if assessment.recovery_steps or optional_steps:
-        from inspect_db.incident import brief  # a healthy directory does not need this module
-
         assessment, optional_steps, findings, notes, footnotes = brief.arrange(
             judgement, assessment, optional_steps, everything=everything
         )

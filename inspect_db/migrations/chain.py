@@ -19,6 +19,7 @@ from inspect_db.schema import empty_database, quote_name, read_sql_script
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message, why_no_staged_records
 from inspect_db.schema.partial import replace_with_failing_view, restrict
 from inspect_db.schema.unrecorded import OLD_VERDICT, is_unrecorded
+lazy from inspect_db.migrations import schema2
 
 
 def write_migrated(original: apsw.Connection, target: str) -> list[str]:
@@ -108,8 +109,6 @@ def _run_scripts(copy: apsw.Connection) -> None:
     copy.execute("create table if not exists _unrecorded (subject, description)")
     copy.create_scalar_function("current_advice", _get_advice, 1)
     if version == 2:
-        from inspect_db.migrations import schema2  # imports numpy, which no query needs
-
         schema2.prepare(copy)
     for number in SCRIPTS:
         if number > version:

@@ -17,12 +17,18 @@ import re
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
+lazy from dataclasses import asdict
+lazy from http.client import HTTPException
+lazy from urllib.error import HTTPError, URLError
+lazy from urllib.parse import urlsplit
+lazy from urllib.request import ProxyHandler, build_opener
 
-if TYPE_CHECKING:
-    from cursus.client import Client
-    from cursus.formats.metadata.manifest import TopicDefinition
-    from cursus.formats.recovery.expectations import Expectations
+lazy from cursus import layout
+lazy from cursus.client import Client, Consumer, NotFound, PermissionDenied, Producer
+lazy from cursus.formats.metadata.manifest import TopicDefinition
+lazy from cursus.formats.recovery.expectations import Expectations
+lazy from cursus.formats.topic_pattern import topic_matches
 
 CheckOutcome = Literal["ok", "failed", "not checked"]
 #: Restarts the broker. Returns ``None``, or the reason why it was not restarted.
@@ -67,11 +73,6 @@ class Checks:
 
 def _fetch_page(url: str, seconds: float) -> tuple[int, str]:
     """The HTTP status and the text of a page. Raises ``OSError`` if the server does not answer."""
-    from http.client import HTTPException
-    from urllib.error import HTTPError, URLError
-    from urllib.parse import urlsplit
-    from urllib.request import ProxyHandler, build_opener
-
     if not url.startswith(("http://", "https://")):
         raise OSError("the address must begin with http:// or https://")
     try:
@@ -121,10 +122,6 @@ async def check_definitions(checks: Checks, client: Client, expected: Expectatio
 
     There must be no other topics that the client may read.
     """
-    from dataclasses import asdict
-
-    from cursus import layout
-
     problems = []
     definitions = await _fetch_definitions(client, (item.topic for item in expected.topics))
     others = set(definitions) - {layout.INTERNAL_TOPIC}
@@ -146,8 +143,6 @@ async def _fetch_definitions(
     client: Client, extra_names: Iterable[str]
 ) -> dict[str, TopicDefinition]:
     """The topics that the client may read, and the existing ones in ``extra_names``."""
-    from cursus.client import NotFound
-
     definitions = {}
     for name in {*await client.topics(), *extra_names}:
         with suppress(NotFound):
@@ -158,9 +153,6 @@ async def _fetch_definitions(
 async def _check_groups(
     checks: Checks, client: Client, expected: Expectations, topics: Collection[str]
 ) -> None:
-    from cursus.client import PermissionDenied
-    from cursus.formats.topic_pattern import topic_matches
-
     problems = []
     unreadable_topics = {}
     existing = await client.groups()
@@ -194,8 +186,6 @@ async def commit_and_restart(
 
     ``topics`` are compared even if the client may not read them.
     """
-    from cursus.client import Consumer, Producer
-
     name = f"bootstrap-check-{uuid.uuid4()}"
     created = await client.create_topic(name, 2, retention_hours=1)
     try:

@@ -29,6 +29,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Final
+lazy import logging
 
 from cursus import layout
 from cursus.console.display import safe_text
@@ -39,6 +40,7 @@ from inspect_db.failure import Failure, MachineFailure
 from inspect_db.sources import cases, folders
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
+lazy from inspect_db.sources import archive_origin, archives, extract
 
 __all__ = [
     "PLAIN_TAR",
@@ -171,8 +173,6 @@ def _add_archive_details(source: Source, candidate: Candidate) -> Source:
     """
     if candidate.unpacked is None or source.kind == "reports":
         return source
-    from inspect_db.sources import archive_origin
-
     if reason := _describe_skipped_member(candidate):
         raise Failure(f"{candidate.archive} {reason}")
     archived = archive_origin.describe_archiving(source.location, candidate.unpacked)
@@ -251,10 +251,6 @@ def _existing_prefix(path: str) -> str:
 
 def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
     """Unpack the archive at ``candidate`` into a private directory, which ``stack`` removes."""
-    import logging
-
-    from inspect_db.sources import archives, extract
-
     location = candidate.location
     if candidate.depth == MAX_NESTING:
         raise Failure(f"{location.name} is inside {MAX_NESTING} other archives. Unpack it first")

@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
+lazy import logging
 
 from cursus import layout
 from cursus.catalogue.findings import FormatError
@@ -37,6 +38,7 @@ from cursus.formats.segment import later_records, older_records
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import Candidate, Source
+lazy from inspect_db.sources.reports import explain_unread, is_report, read_reports
 
 #: The number of segments that are read to find the name of their topic.
 _SAMPLES: Final = 16
@@ -87,8 +89,6 @@ def source_from_reports(
     files: Sequence[Location], archive: str | None, common: Location | None = None
 ) -> Source:
     """Decode reports into a source. Several files are named after their ``common`` directory."""
-    from inspect_db.sources.reports import read_reports
-
     reports = read_reports(files)
     if common is None and len(files) > 1:
         name = os.path.commonpath([item.name for item in files])
@@ -159,18 +159,12 @@ def _is_named_as_archive(name: str) -> bool:
 
 
 def _list_reports(directory: Candidate, names: Sequence[str]) -> list[Location]:
-    from inspect_db.sources.reports import is_report
-
     files = (directory.join(name).location for name in sorted(names))
     return [item for item in files if is_report(item)]
 
 
 def _warn_of_unread(directory: Candidate, read_files: Sequence[Location]) -> None:
     """Warn of unread files that may be reports, because the result would silently lack them."""
-    import logging
-
-    from inspect_db.sources.reports import explain_unread
-
     for name in sorted(names_in(directory.location.path)):
         file = directory.join(name).location
         if file in read_files or layout.is_ignored_name(name, directory=False):

@@ -6,14 +6,12 @@ something to inspect. Commands receive the result as a :class:`Source`.
 
 import os
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from cursus.evidence.fs.location import Location
 from inspect_db.failure import Failure
-
-if TYPE_CHECKING:
-    from inspect_db.sources.extract import Unpacked
-    from inspect_db.sources.reports import Reports
+lazy from inspect_db.sources.extract import Unpacked
+lazy from inspect_db.sources.reports import Reports
 
 #: Zeros are the end mark of tar, so zeros in place of its last few files look like padding.
 PLAIN_TAR: Final = (

@@ -27,13 +27,13 @@ The ``occasion`` is the subject under which a query is listed. An ``[end time]``
 that stands for the end of its day, minute or second.
 """
 
-import difflib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from functools import cache
 from importlib import resources
 from typing import Any, Final, Literal
+lazy import difflib
 
 from cursus.formats import timestamps
 from inspect_db.failure import Failure

@@ -18,6 +18,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+lazy import numpy as np
+
 from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from inspect_db.db.record_reader import (
@@ -30,6 +32,7 @@ from inspect_db.db.record_reader import (
 )
 from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name
+lazy from cursus.formats.segment.columns import MAGICS, PADDING_BYTES, decode_frames
 
 #: A digest covers one block. The last record of a chunk reaches into the next block, which is then
 #: checked twice. So a chunk has several blocks.
@@ -297,10 +300,6 @@ def _log_payloads(excerpt: Excerpt, positions: list[int]) -> Iterator[tuple[Addr
 
 def _payload_bounds(excerpt: Excerpt, positions: list[int]) -> list[tuple[int, int]]:
     """Where the payloads begin and end, up to the first record of another format."""
-    import numpy as np
-
-    from cursus.formats.segment.columns import MAGICS, PADDING_BYTES, decode_frames
-
     first = _frame_body(excerpt, positions[0])
     if first[:4] not in MAGICS:
         return []

@@ -7,6 +7,8 @@ from house.syntax import nodes
 from house.test_layers import ROOT, SOURCES
 
 PROGRAM = {**SOURCES, "pytest_cursus": (ROOT / "pytest_cursus.py").read_text("utf-8")}
+#: The tests with Datasette's pre-release use its names.
+ONLY_IN_NEXT_DATASETTE = "datasette.resources"
 #: These run for weeks, in signal handlers or at the exit, where an import can fail.
 EAGER = tuple(
     f"cursus.{name}"
@@ -22,6 +24,8 @@ def test_every_lazy_name_resolves():
     resolved = set()
     for name, source in PROGRAM.items():
         for statement in list_lazy_imports(source):
+            if getattr(statement, "module", None) == ONLY_IN_NEXT_DATASETTE:
+                continue
             for alias in statement.names:
                 if isinstance(statement, ast.Import):
                     import_module(alias.name)

@@ -22,6 +22,8 @@ from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
 from inspect_db.sql import restores
 from inspect_db.values import SIGNED_MAX
+lazy from inspect_db.datasette.comparison import get_comparison
+lazy from inspect_db.pages.diagnosis.comparison import describe_comparison
 
 #: ``way_out``, as a table and as a template variable, means the recovery steps.
 RECOVERY_TABLES: Final = ("build", "incidents", "impact", "way_out")
@@ -55,10 +57,6 @@ def show_verdict(page: Page) -> Any:
 
 async def handle_comparison(datasette: Any, request: Any) -> Any:
     """Wait for the comparison without occupying a connection, and then show it."""
-    # These import the whole build, which no other page needs.
-    from inspect_db.datasette.comparison import get_comparison
-    from inspect_db.pages.diagnosis.comparison import describe_comparison
-
     route = tilde_decode(request.url_vars["database"])
     database = {item.route: item for _, item in databases.list_ours(datasette)}.get(route)
     try:

@@ -30,6 +30,8 @@ from inspect_db.incident.verdict import compute_assessment
 from inspect_db.load.tables.findings import load_assessment
 from inspect_db.load.tables.orphans import load_orphans
 from inspect_db.load.writer import Writer
+lazy from inspect_db.bootstrap.steps import find_unused_paths
+lazy from inspect_db.incident import output_folder
 
 TABLES: Final = (*Assessment.__struct_fields__, "orphan_contents", "_assessed")
 #: The impact if no records could be counted, as after a read error.
@@ -102,9 +104,6 @@ def _host_facts(evidence: LogDirectory) -> Iterator[object]:
 
     Their commands name new files, and depend on free space and on what this user may do.
     """
-    from inspect_db.bootstrap.steps import find_unused_paths
-    from inspect_db.incident import output_folder
-
     log_dir = os.path.realpath(evidence.log_dir)
     yield log_dir, evidence.location.is_copy, os.environ.get("HOME")
     yield os.geteuid(), os.getgroups(), os.access(log_dir, os.W_OK)

@@ -12,7 +12,10 @@ and runs cases.
 import os
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import logging
+lazy import tempfile
+lazy from pathlib import Path
 
 from cursus import layout
 from cursus.evidence.fs.location import Location
@@ -20,9 +23,10 @@ from cursus.formats import timestamps
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import MachineFailure
 from inspect_db.sources.source import Source
-
-if TYPE_CHECKING:
-    from inspect_db.sources.cases.case import Fixture
+lazy from inspect_db.sources.cases.case import ARCHIVE, FOLDER, Fixture, load
+lazy from inspect_db.sources.cases.tree import enforce_file_modes
+lazy from inspect_db.sources.cases.unpack import materialise
+lazy from inspect_db.sources.extract import private_folder
 
 NOT_THE_ORIGINAL: Final = (
     "The source is a regression case, whose records may have been removed or redacted."
@@ -31,13 +35,9 @@ NOT_THE_ORIGINAL: Final = (
 
 def find_case(path: str) -> Fixture | None:
     """Load the case in the directory ``path``, or return ``None``. Raises :class:`Failure`."""
-    # This test comes first, because every command calls it, and the imports below are slow.
+    # This test comes first, because every command calls it, and the lazy imports are slow.
     if not os.path.isfile(os.path.join(path, "case.json")):
         return None
-    from pathlib import Path
-
-    from inspect_db.sources.cases.case import ARCHIVE, FOLDER, load
-
     folder = Path(path)
     has_data = any(os.path.exists(folder / name) for name in (FOLDER, ARCHIVE))
     # A log directory can have a stray case.json, and a topic can have any name.
@@ -53,14 +53,6 @@ def choose_time_and_config(path: str | None) -> tuple[int, StartupConfig]:
 
 def unpack_case(case: Fixture, name: str, stack: ExitStack) -> Source:
     """Build the log directory of a case in a private directory, which ``stack`` removes."""
-    import logging
-    import tempfile
-    from pathlib import Path
-
-    from inspect_db.sources.cases.tree import enforce_file_modes
-    from inspect_db.sources.cases.unpack import materialise
-    from inspect_db.sources.extract import private_folder
-
     logger = logging.getLogger("inspect_db.sources")
     try:
         # Unlike ``private_folder``, this also removes a directory without permissions.

@@ -33,11 +33,11 @@ from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
-from inspect_db.sql.notes import gaps, record_times
 from inspect_db.sql.notes.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.sql.scope import EVERYTHING, Scope
 from inspect_db.sql.user_tables import is_foreign
 from inspect_db.values import SqlValue, from_name
+lazy from inspect_db.sql.notes import gaps, record_times
 
 StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
 

@@ -8,9 +8,9 @@ the name in backticks, which never make a text.
 
 import re
 from collections.abc import Iterator, Sequence
-from difflib import get_close_matches
 from itertools import islice
 from typing import Final
+lazy from difflib import get_close_matches
 
 from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.columns import NUMBERS, column_kind

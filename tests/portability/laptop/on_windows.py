@@ -146,7 +146,7 @@ def test_every_other_command_ends_with_one_sentence(run):
         return [name for task in tasks.values() for name in task]
 
     lines = [f"cursus {name}" for name in names(CURSUS_TASKS)]
-    lines += [f"inspect-db {it}" for it in ("index", *names(INSPECTOR_TASKS)) if it not in READING]
+    lines += [f"inspect-db {it}" for it in names(INSPECTOR_TASKS) if it not in READING]
     for line in ("cursus-storage", *lines):
         code, out, err = run(line, "logs")
         assert (code, out, err.lower()) == (1, "", f"error: `{line}`{ENDING}\n".lower())

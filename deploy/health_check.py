@@ -6,15 +6,15 @@ from contextlib import suppress
 from http import HTTPStatus
 from http.client import HTTPConnection
 
+# These imports cost more than the rest of the check.
+lazy from cursus.settings.load import read_valid_settings
+lazy from cursus.settings.table import ConfigError
+
 
 def find_port() -> int:
     """Return the health port. As for the broker, the variable overrides the file."""
     port = os.environ.get("HEALTH_CHECK_PORT")
     if not port and (file := os.environ.get("CONFIG_PATH")):
-        # These imports cost more than the rest of the check.
-        from cursus.settings.load import read_valid_settings
-        from cursus.settings.table import ConfigError
-
         # A broker keeps running after a bad edit of its file.
         with suppress(OSError, ConfigError):
             port = read_valid_settings(file).get("health_check_port")

@@ -37,6 +37,7 @@ NOT_RUN = {
     "fleet export": "runs export in a child process for each source",
     "fleet query": "reads exports, and no directory",
     "fleet verdict": "runs verdict in a child process for each source",
+    "migrate": "reads a database, and no directory",
     "orphan archive": "moves a directory",
     "links separate": "replaces the files that have hard links",
     "recover": "starts a broker; test_untouched.py runs it once by itself",

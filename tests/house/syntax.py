@@ -2,6 +2,16 @@
 
 import ast
 from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+#: The source of each module.
+SOURCES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(
+        ".__init__"
+    ): path.read_text("utf-8")
+    for path in sorted([*ROOT.glob("cursus/**/*.py"), *ROOT.glob("inspect_db/**/*.py")])
+}
 
 
 @cache

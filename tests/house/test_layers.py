@@ -7,12 +7,10 @@ import ast
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
+from itertools import accumulate
 
 import pytest
-from house.syntax import is_name, nodes
-
-ROOT = Path(__file__).resolve().parents[2]
+from house.syntax import ROOT, SOURCES, is_name, nodes
 
 #: The parts from the bottom up, as in docs/design.md, each with the parts that it may import.
 #: Importing a part permits what that part may import, too.
@@ -50,14 +48,6 @@ ALLOWED["cursus.replay"] -= {"cursus.host"}
 ALLOWED["inspect_db"] -= {"cursus.wire"}
 #: Only its commands and the recovery talk to a running broker.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
-
-#: The source of each module.
-SOURCES = {
-    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(
-        ".__init__"
-    ): path.read_text("utf-8")
-    for path in sorted([*ROOT.glob("cursus/**/*.py"), *ROOT.glob("inspect_db/**/*.py")])
-}
 
 
 def part_of(module: str) -> str:
@@ -235,6 +225,26 @@ def test_imports_inside_the_inspector_go_down_only() -> None:
         for name in sorted(found[module])
         if layer.get(name, -1) > layer[module]
     ]
+
+
+def list_parents(module: str) -> list[str]:
+    """``a.b.c`` gives ``a``, ``a.b`` and ``a.b.c``."""
+    return list(accumulate(module.split("."), "{}.{}".format))
+
+
+def test_no_two_packages_import_each_other() -> None:
+    """This holds at every depth, also for the subpackages of ``pages``."""
+    siblings: dict[str, set[str]] = {}
+    packages = {module.rpartition(".")[0] for module in SOURCES}
+    for module, imported in imports(SOURCES).items():
+        for name in imported:
+            for own, other in zip(list_parents(module), list_parents(name), strict=False):
+                if own != other:
+                    if {own, other} <= packages:
+                        siblings.setdefault(own, set()).add(other)
+                    break
+    assert "inspect_db.pages.consumers" in siblings["inspect_db.pages.storage"]
+    TopologicalSorter(siblings).prepare()  # raises an error that names the cycle
 
 
 def test_no_packages_of_the_inspector_import_each_other() -> None:

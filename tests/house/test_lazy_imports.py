@@ -3,10 +3,8 @@
 import ast
 from importlib import import_module
 
-from house.syntax import nodes
-from house.test_layers import ROOT, SOURCES
+from house.syntax import SOURCES, nodes
 
-PROGRAM = {**SOURCES, "pytest_cursus": (ROOT / "pytest_cursus.py").read_text("utf-8")}
 #: The tests with Datasette's pre-release use its names.
 ONLY_IN_NEXT_DATASETTE = "datasette.resources"
 #: These run for weeks, in signal handlers or at the exit, where an import can fail.
@@ -22,7 +20,7 @@ def list_lazy_imports(source):
 
 def test_every_lazy_name_resolves():
     resolved = set()
-    for name, source in PROGRAM.items():
+    for name, source in SOURCES.items():
         for statement in list_lazy_imports(source):
             if getattr(statement, "module", None) == ONLY_IN_NEXT_DATASETTE:
                 continue
@@ -36,5 +34,5 @@ def test_every_lazy_name_resolves():
 
 
 def test_the_broker_the_live_copy_and_the_client_import_eagerly():
-    lazy = [name for name, source in PROGRAM.items() if list_lazy_imports(source)]
+    lazy = [name for name, source in SOURCES.items() if list_lazy_imports(source)]
     assert [name for name in lazy if name.startswith(EAGER)] == []

@@ -83,7 +83,7 @@ def test_wrong_options_are_refused(options, message):
 @pytest.mark.parametrize(("text", "seconds"), [("60", 60), ("0.5", 0.5), ("2min", 120)])
 def test_the_interval_has_a_unit_or_is_in_seconds(monkeypatch, text, seconds):
     calls = []
-    monkeypatch.setattr(live_copy, "run_updates", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr("cursus.cli.backup.run_updates", lambda *arguments: calls.append(arguments))
     CliRunner().invoke(main, [*UPDATE.split()[1:], "live", "--every", text])
     assert calls[0][2] == seconds
 

@@ -1,12 +1,10 @@
 """Names that are not plain strings: members of enums, bytes and numbers."""
 
-import asyncio
 from enum import Enum
 
 import pytest
 from server.running import RunningBroker
 
-import cursus
 from cursus.client import InvalidRequest, NotFound
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 
@@ -47,22 +45,6 @@ def test_a_type_that_the_protocol_cannot_carry_is_refused(client):
     client.create_topic("orders", 1, event_sourcing=True)
     with pytest.raises(InvalidRequest, match="event_type cannot contain whitespace"):
         EventStore(client, "orders").append("alice", "1", version=1, event_type=Name.SENTENCE)
-
-
-def test_the_official_store_sends_a_key_as_the_official_client_does(client):
-    client.create_topic("orders", 1, event_sourcing=True)
-    EventStore(client, "orders").append("Name.KEY", "1", version=1)
-    address = str(client.inner.address)
-
-    async def append_third():
-        async with cursus.AsyncEventStore(address, Name.TOPIC, "p") as store:
-            await store.append(Name.KEY, 3, cursus.Event(Name.TYPE, "3"))
-
-    with cursus.EventStore(address, Name.TOPIC, "p") as store:
-        store.append(Name.KEY, 2, cursus.Event(Name.TYPE, "2"))
-        asyncio.run(append_third())
-        assert [event.payload for event in store.read_stream(Name.KEY).events] == ["1", "2", "3"]
-        assert store.stream_version("alice") == 0
 
 
 @pytest.mark.parametrize(

@@ -638,7 +638,7 @@ def test_an_update_assesses_again_after_a_change(damaged, assessments, change) -
 @pytest.mark.slow
 def test_an_assessment_that_failed_is_repeated(damaged, monkeypatch) -> None:
     with monkeypatch.context() as broken:
-        broken.setattr("inspect_db.incident.assess.assess", lambda *_: 1 // 0)
+        broken.setattr("inspect_db.incident.verdict.assess", lambda *_: 1 // 0)
         with pytest.warns(RuntimeWarning, match=verdict.UNEXPLAINED):
             damaged.build()
     damaged.update()

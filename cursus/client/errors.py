@@ -64,7 +64,8 @@ class CursusError(Exception):
             pickle.dumps(cause)
         except Exception:
             cause = Exception(repr(cause))
-        return type(self), self.args, vars(self) | {"__cause__": cause}
+        # This avoids the constructor, to which a subclass may have given other parameters.
+        return type(self).__new__, (type(self), *self.args), vars(self) | {"__cause__": cause}
 
 
 class NotAccepted(CursusError):

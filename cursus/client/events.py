@@ -101,8 +101,7 @@ class EventStore:
     """
 
     def __init__(self, client: Client, topic: str) -> None:
-        if client is not None:  # a subclass may set its client later
-            require_client(client)
+        require_client(client)
         self.client = client
         self.topic = topic
 

@@ -219,12 +219,22 @@ class Producer:
         trace: TracebackType | None,
     ) -> None:
         try:
-            # A subclass's close() may put last records, which a closed producer would refuse.
-            await (Producer.close(self) if self._record_queue.closed else self.close())
+            await self._close_at_end()
         except RecordsLost as lost:
             if error is None:
                 raise
             _attach_losses(error, lost)
+
+    async def _close_at_end(self) -> None:
+        if self._record_queue.closed:
+            # A subclass's close() may put last records, which a closed producer would refuse.
+            await Producer.close(self)
+            return
+        try:
+            await self.close()
+        finally:
+            if not self._record_queue.closed:  # a subclass's close() has not reached ours
+                await Producer.close(self)
 
     # -- event loops and processes ---------------------------------------------------------
 
@@ -634,7 +644,18 @@ class Producer:
         Waits for a close that has already begun, and reports what a cancelled one has lost.
         """
         if self._affinity.check_close():
-            await self._shut_down_producer(self.flush)
+            await self._shut_down_producer(self._flush_at_close)
+
+    async def _flush_at_close(self) -> None:
+        """Send the buffer even if a subclass's ``flush()`` fails, or does not call ours."""
+        try:
+            await self.flush()
+        except RecordsLost:
+            raise
+        except Exception:
+            await Producer.flush(self)
+            raise
+        await Producer.flush(self)
 
     async def _shut_down_producer(self, flush: Callable[[], Awaitable[object]]) -> None:
         """Refuse new records, run ``flush``, and stop all tasks and the connection."""

@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -479,6 +479,33 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
     flushed = []
     run(main())
     assert (read_values(client), flushed[0]) == (["from close"], 1)
+
+
+class WithoutFlush(Producer):
+    async def flush(self):
+        pass
+
+
+class FailingFlush(Producer):
+    async def flush(self):
+        raise KeyError
+
+
+class FailingClose(Producer):
+    async def close(self):
+        raise KeyError
+
+
+@pytest.mark.parametrize("kind", [WithoutFlush, FailingFlush, FailingClose])
+def test_the_end_sends_the_buffer_whatever_a_subclass_does(served, client, kind):
+    async def main():
+        async with Client(served.address) as own:
+            with nullcontext() if kind is WithoutFlush else pytest.raises(KeyError):
+                async with kind(own) as producer:
+                    await producer.put("t", "buffered")
+
+    run(main())
+    assert read_values(client) == ["buffered"]
 
 
 POOL = """

@@ -13,6 +13,7 @@ The table ``broken_definitions`` is that list, with the text of each. Every case
 """
 
 import re
+from collections import Counter
 
 import apsw
 
@@ -41,6 +42,7 @@ class UserObjects:
         self._earlier_errors = {
             it.name: self._find_error(it.name) for it in self._objects if it.kind == "view"
         }
+        self._earlier_reads = {view: self._count_reads(view) for view in self._earlier_errors}
         #: The names of the tables and indexes, which stay in place during the migration.
         self.names = {it.name for it in self._objects if it.kind in {"table", "index"}}
         # SQLite checks views and triggers when a script alters a table. They return at the end.
@@ -105,8 +107,34 @@ class UserObjects:
         words = set(re.findall(r"\w+", view.sql.lower()))
         for name in words & self._our_names & {*map(str.lower, self._earlier_errors)}:
             return f"the current schema has taken the name of your view {name}"
-        error = self._find_error(view.name)
-        return None if error == self._earlier_errors[view.name] else error
+        if error := self._find_error(view.name):
+            return None if error == self._earlier_errors[view.name] else error
+        # Without a deleted column, SQLite looks for that name in the other tables of the view.
+        before, after = self._earlier_reads[view.name], self._count_reads(view.name)
+        newly_read = {column for _, column in after - before}
+        for table, column in before - after:
+            if column in newly_read & words and column not in list_columns(self._copy, table):
+                return f"no such column: {table}.{column}"
+        return None
+
+    def _count_reads(self, view: str) -> Counter[tuple[str, str]]:
+        """Count how often the text of a view names each table's column."""
+        other_views = {it.name for it in list_definitions(self._copy, "view")} - {view}
+        reads: Counter[tuple[str, str]] = Counter()
+
+        def count(
+            action: int, table: str | None, column: str | None, _: str | None, inside: str | None
+        ) -> int:
+            if action == apsw.SQLITE_READ and table and column and inside not in other_views:
+                reads[table, column.lower()] += 1
+            return apsw.SQLITE_OK
+
+        self._copy.authorizer = count
+        try:
+            self._find_error(view)
+        finally:
+            self._copy.authorizer = None
+        return reads
 
     def _find_error(self, view: str, *, strict: bool = True) -> str | None:
         """Compile a view. Unless ``strict``, SQLite takes an unknown ``"name"`` for a text."""

@@ -93,6 +93,18 @@ def test_what_no_longer_works_is_named_and_keeps_its_text(schema, tmp_path, capl
     assert "no such column: record_count" in caplog.text
 
 
+def test_a_deleted_column_is_not_taken_for_one_of_the_user(tmp_path):
+    sql = """create table mine as select 1 as deleted;
+        create view any_deleted as
+            select 1 from mine where exists (select 1 from segments where deleted);
+        create view both_tables as select count(*) > 0 from (select * from mine, segments);"""
+    with inspect_db.open(changed(tmp_path, 14, sql)) as database:
+        assert database.sql("select name from broken_definitions").rows == [("any_deleted",)]
+        assert database.sql("select * from both_tables").rows == [(1,)]
+        with pytest.raises(Failure, match="no such table: any_deleted"):
+            database.sql("select * from any_deleted")
+
+
 @pytest.mark.slow
 def test_datasette_serves_a_database_with_a_broken_view(tmp_path):
     site = Site({"old": changed(tmp_path, 14, BROKEN["of_view"])})

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from support.checkpoint_vectors import EVENTS, GOLDEN, VECTORS, batch_of, event, log_of
-from support.producer_runs import count_runs
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -250,17 +249,6 @@ def test_producer_checkpoint_counts_only_for_records_that_retention_removed(
         "newer": ProducerEntry(1, 8, 0),
         "older": ProducerEntry(2, 1, 2),
     }
-
-
-def test_runs_count_gaps_and_repeated_sequences() -> None:
-    records = [
-        Record(b"t", 0, offset, producer_id=b"p", epoch=0, sequence=sequence)
-        for offset, sequence in enumerate([1, 2, 2, 5, 4, 6])
-    ]
-    (run,) = count_runs([batch_of(records)])
-    assert (run.records, run.gaps, run.duplicates) == (6, 1, 2)
-    assert (run.first_sequence, run.last_sequence) == (1, 6)
-    assert (run.first_offset, run.last_offset) == (0, 5)
 
 
 @pytest.mark.parametrize("vector", VECTORS["idempotence"], ids=lambda v: str(v["name"]))

@@ -58,3 +58,15 @@ def test_each_refusal_of_a_protected_broker_names_the_next_option(cursus, tmp_pa
                 assert hint in cursus("ping", *words).err
             words += more
         assert cursus("topic", "list", *words).status == 0
+
+
+@pytest.mark.parametrize("text", ["s3cret\r\n\x1a", "s3cret\n# production\n", "s3cret two"])
+def test_a_token_that_cannot_be_sent_is_not_printed(broker, cursus, tmp_path, text):
+    token = tmp_path / "token"
+    token.touch(0o600)
+    token.write_text(text)
+    for command in (["ping"], ["topic", "list"]):
+        result = cursus(*command, "--principal", "ann", f"--token-file={token}")
+        assert result.status == 1
+        assert "s3cret" not in result.err
+        assert "the principal or the token contains whitespace" in result.err

@@ -20,6 +20,7 @@ import msgspec
 from cursus.client.errors import AuthenticationFailed, ConnectionFailed
 from cursus.client.network.connection import BrokerConnection
 from cursus.wire.arguments import command_payload
+from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -150,9 +151,7 @@ async def connect(
             connected = True
             await connection.opened
             if address.principal or address.token:
-                login = {"principal": address.principal, "token": address.token}
-                payload = command_payload(Command.AUTH, login)
-                await connection.ask(Command.AUTH, payload, loop.time() + seconds)
+                await connection.ask(Command.AUTH, _encode_login(address), loop.time() + seconds)
     except AuthenticationFailed:
         connection.abort()
         raise
@@ -169,6 +168,18 @@ async def connect(
         connection.abort()
         raise
     return connection
+
+
+def _encode_login(address: Address) -> CommandPayload:
+    login = {"principal": address.principal, "token": address.token}
+    try:
+        return command_payload(Command.AUTH, login)
+    except WireError:  # its message quotes the token
+        text = (
+            "the principal or the token contains whitespace or 'message=', which the protocol "
+            "cannot carry; a token file must have the token and nothing else"
+        )
+        raise AuthenticationFailed(text, code="authentication_failed", host=str(address)) from None
 
 
 async def _probe_tls_mismatch(

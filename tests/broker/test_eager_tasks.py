@@ -25,7 +25,6 @@ def test_acknowledged_snapshots_exist_after_a_restart(tmp_path):
     async def read():
         async with await Runtime.start(tmp_path) as runtime:
             aggregates = runtime.storage.topics.partition("accounts", 0).aggregates
-            await aggregates.ensure_loaded()
             return [await aggregates.snapshot(key) for key in KEYS]
 
     asyncio.run(save())

@@ -23,7 +23,7 @@ from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
 from inspect_db.load.pipeline import fill_database
 from inspect_db.load.publish import publish_database
-from inspect_db.load.unfinished import check_target_path, remove_unfinished, unfinished_database
+from inspect_db.load.unfinished import remove_unfinished, resolve_target_path, unfinished_database
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
@@ -41,8 +41,7 @@ def build(
     fails or is interrupted, an older database at ``destination`` is unchanged, and no new files
     remain.
     """
-    target = os.path.abspath(destination)
-    check_target_path(target)
+    target = resolve_target_path(destination)
     with ExitStack() as stack:
         try:
             source = stack.enter_context(sources.open_source(log_dir))

@@ -17,7 +17,7 @@ from inspect_db.db.database import (
 )
 from inspect_db.failure import Failure
 from inspect_db.load.publish import database_files as files
-from inspect_db.load.unfinished import check_target_path, unfinished_database
+from inspect_db.load.unfinished import resolve_target_path, unfinished_database
 from inspect_db.migrations import SCHEMA_VERSION
 from inspect_db.schema.unrecorded import Unrecorded, read_unrecorded
 
@@ -35,8 +35,7 @@ def migrate(path: str, destination: str) -> MigrationResult:
     version = require_readable_version(path)
     if version == SCHEMA_VERSION:
         raise Failure(f"{path} has the current schema, so use it as it is; no file was written")
-    target = os.path.abspath(destination)
-    check_target_path(target)
+    target = resolve_target_path(destination)
     _check_free(target)
     _check_outside_log_directories(target, read_source_path(path))
     with unfinished_database(target) as temp_path:

@@ -22,8 +22,11 @@ from inspect_db.load.options import BuildError
 _FULL_DISK_BYTES: Final = 1 << 20
 
 
-def check_target_path(target: str) -> None:
-    """Raise :class:`BuildError` if no database can have this absolute path."""
+def resolve_target_path(destination: str) -> str:
+    """Return the absolute path. Raises :class:`BuildError` if no database can have it."""
+    if not os.path.basename(destination):
+        raise BuildError(f"the path {destination!r} has no file name; pass that of the database")
+    target = os.path.abspath(destination)
     directory = os.path.dirname(target)
     if not os.path.isdir(directory):
         raise BuildError(f"{directory}: no such directory")
@@ -31,6 +34,7 @@ def check_target_path(target: str) -> None:
         target.encode()
     except UnicodeEncodeError:
         raise BuildError(f"{target}: SQLite needs a path in UTF-8; pass another path") from None
+    return target
 
 
 @contextmanager

@@ -17,7 +17,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 #: Together, these tests use every dependency, and run every named query.
 SMOKE = (
-    "tests/stored",
+    "tests/stored/test_ledger.py",
+    "tests/stored/test_migrate_command.py",
     "tests/inspector/cli/test_terminal.py",
     "tests/inspector/sql/test_every_query.py",
     "tests/inspector/test_opened.py",

@@ -161,7 +161,7 @@ def walk(visitor: Visitor, how: str, refused: str) -> None:
     refused_row = page.locator("tr.refused")
     assert "-40" in refused_row.inner_text()
     follow("Offset history")
-    assert page.locator("input[name=group]").input_value() == "dispatch"
+    assert page.get_by_role("textbox", name="group").input_value() == "dispatch"
     assert "52" in page.locator("table").inner_text()
     ask(visitor, how, "topic", "shipments")
     rows = page.locator("table tbody tr")

@@ -32,7 +32,7 @@ REPORTED = {
     "consumer_records": f"{PATH}, log_partition, log_offset, state, disposition, type "
     "from consumer_records as t",
     "lifecycle_records": "group_name, epoch, type, topic, partition_count, state, disposition, "
-    "content, log_offset from lifecycle_records",
+    "content from lifecycle_records",
     "snapshots": "group_name, topic, epoch, revision, state, disposition, disputed, content "
     "from snapshots",
     "offset_history": "group_name, topic, partition, epoch, revision, committed_offset, path "

@@ -146,17 +146,7 @@ def judge(
     with sources.open_source(path) as source:
         if source.kind == "database":
             with read_connection(source.name) as connection:
-                stored = read_judgement(connection)
-                if stored.holds_nothing:
-                    _require_stored_log_directory(connection, stored.log_dir)
-                logger = logging.getLogger("inspect_db.judging")
-                if is_unrecorded(connection, "recovery steps"):
-                    logger.warning(_NO_STEPS_NOTE)
-                # If the file itself is older, its migration has just given this warning.
-                is_migrated = database_version(source.name) == SCHEMA_VERSION
-                if is_migrated and is_unrecorded(connection, "verdict"):
-                    logger.warning("warning: %s", OLD_VERDICT)
-                return stored
+                return judge_database(connection, source.name)
         if source.reports is not None:
             return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
         location = (
@@ -337,6 +327,24 @@ def read_release(connection: SqlConnection) -> release.Release:
         "or code = 'unsupported_record_format'"
     )
     return release.Release.of(list(_read_findings(connection, names_other_release)))
+
+
+def judge_database(connection: SqlConnection, path: str) -> Judgement:
+    """The result stored in the open database at ``path``. Warns of what an old build has missed.
+
+    Raises :class:`Failure` if the database is not that of a log directory.
+    """
+    stored = read_judgement(connection)
+    if stored.holds_nothing:
+        _require_stored_log_directory(connection, stored.log_dir)
+    logger = logging.getLogger("inspect_db.judging")
+    if is_unrecorded(connection, "recovery steps"):
+        logger.warning(_NO_STEPS_NOTE)
+    # If the file itself is older, its migration has just given this warning.
+    is_migrated = database_version(path) == SCHEMA_VERSION
+    if is_migrated and is_unrecorded(connection, "verdict"):
+        logger.warning("warning: %s", OLD_VERDICT)
+    return stored
 
 
 def _require_stored_log_directory(connection: SqlConnection, log_dir: str) -> None:

@@ -12,6 +12,7 @@ import inspect_db
 from inspect_db.check.judgement import judge
 from inspect_db.datasette.metadata import build_metadata_file
 from inspect_db.db.database import read_connection
+from inspect_db.diff.sides import open_pair
 from inspect_db.failure import Failure
 from inspect_db.migrations.names import list_columns, list_definitions
 from inspect_db.schema import empty_database
@@ -195,3 +196,11 @@ def test_plain_datasette_is_told_to_migrate(caplog):
         ((answer,),) = stored.execute(described["queries"]["query-unread"]["sql"])
     for text in (answer, described["description_html"], caplog.text):
         assert "inspect-db migrate OLD -o NEW" in text
+
+
+@pytest.mark.slow
+def test_a_diff_migrates_each_side_once(tmp_path, caplog):
+    other = tmp_path / "other.db"
+    other.write_bytes(content(14, "offset-goes-backwards"))
+    with open_pair(changed(tmp_path, 14, BROKEN["of_view"]), str(other), as_of=0):
+        assert caplog.text.count("of_view no longer works") == 1

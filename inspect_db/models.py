@@ -207,7 +207,7 @@ def _prepare_statement(
     """
     sql = end_comments(sql)
     for note in notes_on_quoted_names(cursor.connection, sql):
-        logging.getLogger("inspect_db.models").warning(note)
+        logging.getLogger(__name__).warning(note)
     if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):
@@ -233,7 +233,7 @@ def _prepare_statement(
     for note in statement.notes:
         # Such a statement often has the right rows, and must not fail under ``-W error``.
         if note == parameters.TIME_FORMS_NOTE:
-            logging.getLogger("inspect_db.models").warning(note)
+            logging.getLogger(__name__).warning(note)
         else:
             warnings.warn(note, stacklevel=2)
     if statement.sql != named_sql or isinstance(bound, Mapping):

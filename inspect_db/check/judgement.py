@@ -337,7 +337,7 @@ def judge_database(connection: SqlConnection, path: str) -> Judgement:
     stored = read_judgement(connection)
     if stored.holds_nothing:
         _require_stored_log_directory(connection, stored.log_dir)
-    logger = logging.getLogger("inspect_db.judging")
+    logger = logging.getLogger(__name__)
     if is_unrecorded(connection, "recovery steps"):
         logger.warning(_NO_STEPS_NOTE)
     # If the file itself is older, its migration has just given this warning.

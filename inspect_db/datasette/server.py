@@ -85,7 +85,7 @@ def _build_temporary(source: sources.Source, history: Sequence[str], stack: Exit
     options = BuildOptions(as_of, config=config, history=tuple(history))
     try:
         for note in build(source, path, options).notes:
-            logging.getLogger("inspect_db.database").warning("%s", safe_text(note))
+            logging.getLogger(__name__).warning("%s", safe_text(note))
     except BuildError as error:
         raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
     return path

@@ -113,7 +113,7 @@ class ReadableFile:
 @contextmanager
 def _make_temporary_copy(path: str) -> Iterator[str]:
     """Yield the path of a migrated copy. Raises :class:`DatabaseFileError`."""
-    logger = logging.getLogger("inspect_db.database")
+    logger = logging.getLogger(__name__)
     if UNIX and os.path.getsize(path) >= LARGE_BYTES:  # the command needs Unix
         new_path = "-migrated".join(os.path.splitext(path))
         logger.warning(

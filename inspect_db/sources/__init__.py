@@ -263,9 +263,7 @@ def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
     unpacked = archives.unpack(location.path, location.name, archive_format, root)
     if archive_format == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
-        logging.getLogger("inspect_db.sources").warning(
-            "note: %s: %s", safe_text(location.name), PLAIN_TAR
-        )
+        logging.getLogger(__name__).warning("note: %s: %s", safe_text(location.name), PLAIN_TAR)
     return Candidate(
         Location(root, location.name),
         archive=candidate.archive or location.name,

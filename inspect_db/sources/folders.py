@@ -170,9 +170,7 @@ def _warn_of_unread(directory: Candidate, read_files: Sequence[Location]) -> Non
         if file in read_files or layout.is_ignored_name(name, directory=False):
             continue
         if reason := explain_unread(file):
-            logging.getLogger("inspect_db.sources.folders").warning(
-                "note: not read: %s", safe_text(reason)
-            )
+            logging.getLogger(__name__).warning("note: not read: %s", safe_text(reason))
 
 
 def _locate(directory: Candidate, name: str) -> Candidate:

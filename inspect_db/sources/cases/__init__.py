@@ -53,7 +53,7 @@ def choose_time_and_config(path: str | None) -> tuple[int, StartupConfig]:
 
 def unpack_case(case: Fixture, name: str, stack: ExitStack) -> Source:
     """Build the log directory of a case in a private directory, which ``stack`` removes."""
-    logger = logging.getLogger("inspect_db.sources")
+    logger = logging.getLogger(__name__)
     try:
         # Unlike ``private_folder``, this also removes a directory without permissions.
         scratch = tempfile.TemporaryDirectory(dir=stack.enter_context(private_folder()))

@@ -131,10 +131,14 @@ def test_the_walk_of_an_investigator(walker: tuple[Visitor, str], refused: str) 
 @pytest.mark.skipif(not NEXT.exists(), reason="the next Datasette could not be installed")
 def test_the_walk_with_the_next_datasette(chromium: Browser) -> None:
     context = chromium.new_context(viewport={"width": 1280, "height": 900})
+    # Whether a view transition ends in an error depends on timing, but whether it begins does not.
+    context.add_init_script("onpageswap = it => { if (it.viewTransition) localStorage.began = 1 }")
     for address in serve(REFUSED, NEXT):
         versions = httpx.get(f"{address}../../versions.json").json()
         assert versions["datasette"]["version"].startswith("1.")
-        walk(Visitor(context), "mouse", address)
+        visitor = Visitor(context)
+        walk(visitor, "mouse", address)
+        assert visitor.page.evaluate("localStorage.began") is None
     context.close()
 
 

@@ -30,72 +30,26 @@ Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sectio
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 
-from cursus import layout
 from cursus.broker.arguments import read_topic_setting
 from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.group_steps import GroupSteps
+from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.catalogue.findings import FormatError
-from cursus.formats.arguments import argument_error, read_integer
+from cursus.formats.arguments import argument_error
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
 from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
-from cursus.host.tasks import start_task
-from cursus.storage.disk.executor import Executor, await_shielded, run_job
-from cursus.storage.disk.loop_affinity import require_engine_loop
-from cursus.storage.errors import StoreError, reason
+from cursus.storage.disk.executor import Executor
+from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
-
-
-class StepQueue:
-    """The queue of steps.
-
-    Each step runs in its own task, so that it is completed even if the client disconnects. Other
-    requests never wait for a step. They are refused if they need something that the step has
-    marked.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, executor: Executor) -> None:
-        self._loop, self._executor = loop, executor
-        self._last_task: asyncio.Task[Any] | None = None
-        self._closed = False
-
-    async def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run ``work`` after all earlier steps, and return its result.
-
-        Raises ``storage_closed`` after :meth:`end`.
-        """
-        if self._closed:
-            raise StoreError("storage_closed")
-        require_engine_loop(self._loop, self._executor)
-        task = start_task(self._run_after(self._last_task, work), self._loop)
-        self._last_task = task
-        return await await_shielded(task)
-
-    async def _run_after[T](
-        self, previous: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, T]]
-    ) -> T:
-        if previous is not None and not previous.done():
-            await asyncio.wait([previous])
-        return await work()
-
-    def abandon_without_writing(self) -> None:
-        """Accept no more steps, and do not wait."""
-        self._closed = True
-
-    async def end(self) -> None:
-        """Accept no more steps, and wait until the accepted steps are complete."""
-        require_engine_loop(self._loop, self._executor)
-        self._closed = True
-        while self._last_task is not None and not self._last_task.done():
-            await asyncio.wait([self._last_task])
-
 
 log = logging.getLogger(__name__)
 
@@ -121,23 +75,11 @@ class Lifecycle:
         journal: Journal,
     ) -> None:
         self.manifest = manifest
-        #: The reason why the internal topic did not get more partitions, or ``None``. Commits still
-        #: work.
-        self.growth_warning: str | None = None
-        #: Returns the number of members of a group. A topic cannot be deleted while its groups have
-        #: members.
-        self.count_members: Callable[[str], int] = lambda _: 0
-        self._loop = loop
-        self._executor = executor
         self._topics = topics
         self._groups = groups
         self._journal = journal
         self._steps = StepQueue(loop, executor)
-
-    async def _run_file_job[T](self, job: Callable[[], T]) -> T:
-        """Run a function that works on files outside the event loop, and return its result."""
-        result: T = await run_job(self._executor, self._loop, job)
-        return result
+        self.group_steps = GroupSteps(self._steps, manifest, topics, groups, journal)
 
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
@@ -169,7 +111,7 @@ class Lifecycle:
             # An incomplete deletion of an earlier topic with this name may have left references in
             # the journal.
             await self._journal.forget_topic(name)
-        change = await self._run_file_job(partial(self.manifest.create, name, fields))
+        change = await self._steps.run_file_job(partial(self.manifest.create, name, fields))
         self._topics.declare(new := change.definition)
         for text in (*describe_changes(old, new), *describe_settings(old, new, fields)):
             log.warning("%s", text)
@@ -181,7 +123,7 @@ class Lifecycle:
 
     async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
         self._topics.refuse_if_marked(name)
-        changed = await self._run_file_job(
+        changed = await self._steps.run_file_job(
             partial(self.manifest.set_min_in_sync_replicas, name, minimum)
         )
         self._topics.declare(changed)
@@ -227,7 +169,7 @@ class Lifecycle:
             may_remove_directory = True
             if not partly_deleted:
                 # The result is False if the new manifest could not be synced.
-                may_remove_directory = await self._run_file_job(
+                may_remove_directory = await self._steps.run_file_job(
                     partial(self.manifest.undeclare, name)
                 )
                 self._topics.forget(name)
@@ -238,7 +180,7 @@ class Lifecycle:
             # If only groups are left, a directory with this name does not belong to the topic.
             directory_removed = name not in self.manifest.leftover_directories
             if may_remove_directory and not directory_removed:
-                directory_removed = await self._run_file_job(
+                directory_removed = await self._steps.run_file_job(
                     partial(self.manifest.remove_leftover, name)
                 )
             # Until the manifest is durable, a crash could bring back the topic, so its groups stay.
@@ -254,7 +196,7 @@ class Lifecycle:
         if name not in self.manifest.truncating_topics:
             self._topics.definition(name)  # raises topic_not_found
         async with self._exclusive_use(name) as groups:
-            await self._run_file_job(
+            await self._steps.run_file_job(
                 partial(self.manifest.decide_truncation, name, expected_revision)
             )
             return await self._finish_truncation(name, groups)
@@ -263,9 +205,11 @@ class Lifecycle:
         """Remove the records of the topic. The topic cannot be used until this succeeds."""
         try:
             await self._topics.close(name)
-            await self._run_file_job(partial(self.manifest.empty_truncating_topic, name))
+            await self._steps.run_file_job(partial(self.manifest.empty_truncating_topic, name))
             await self._remove_references(name, groups)
-            definition = await self._run_file_job(partial(self.manifest.finish_truncation, name))
+            definition = await self._steps.run_file_job(
+                partial(self.manifest.finish_truncation, name)
+            )
         except (OSError, StoreError, FormatError) as error:
             if isinstance(error, StoreError) and error.code == "topic_lifecycle_pending":
                 refusal = error
@@ -316,13 +260,13 @@ class Lifecycle:
             record = self._groups.build_tombstone(group)
             if record is not None:
                 await self._groups.write_lifecycle_record(record)
-        await self._grow_internal_topic_if_needed()
+        await self.group_steps.grow_internal_topic_if_needed()
         await self._journal.forget_topic(topic)
 
     def refuse_if_referenced(self, topic: str) -> None:
         """Raise an error if a group member or an unfinished transaction uses the topic."""
         for group in self._groups.find_groups_using(topic):
-            count = self.count_members(group)
+            count = self.group_steps.count_members(group)
             if count:
                 text = f'consumer group "{group}" has {count} active member(s)'
                 raise StoreError("group_has_active_members", text, path=topic, group=group)
@@ -333,24 +277,9 @@ class Lifecycle:
                 f'transaction "{blocking_ids[0]}" is unfinished and refers to topic "{topic}"',
                 path=topic,
             )
-        self._refuse_if_committing(
+        self.group_steps.refuse_if_committing(
             "topic_referenced", topic, self._groups.find_groups_matching(topic)
         )
-
-    def _refuse_if_committing(self, code: str, path: str, groups: set[str]) -> None:
-        """Raise an error if a decided commit has an offset for one of ``groups``.
-
-        The commit could not be completed without the group.
-        """
-        ids = self._journal.find_committing_ids(groups)
-        if ids:
-            raise StoreError(
-                code,
-                f'the commit of transaction "{ids[0]}" is decided, not finished, and has an '
-                "offset for a group that would be deleted",
-                path=path,
-                transactional_id=ids[0],
-            )
 
     # -- groups ----------------------------------------------------------------------------
 
@@ -363,30 +292,9 @@ class Lifecycle:
         gets all of its partitions.
         """
         group, topic = enum_text(group), enum_text(topic)
-        return await self._steps.run(partial(self._register, group, topic, partition_count))
-
-    async def _register(self, group: str, topic: str, partition_count: int | None) -> bool:
-        self._topics.refuse_if_marked(topic)
-        if partition_count is None:
-            partition_count = self._topics.definition(topic).partitions
-        partition_count = read_integer("partition_count", partition_count)
-        record = self._groups.build_registration(topic, group, partition_count)
-        if record is None:
-            return False
-        await self._groups.write_lifecycle_record(record)
-        # This is no error, because a program may add the missing partitions later.
-        definition = self._topics.definitions.get(topic)
-        if definition is not None and definition.partitions != partition_count:
-            log.warning(
-                "group %r is registered with a partition count of %d, but topic %r has %d; "
-                "to correct this, delete the group and register it again",
-                group,
-                partition_count,
-                topic,
-                definition.partitions,
-            )
-        await self._grow_internal_topic_if_needed()
-        return True
+        return await self._steps.run(
+            partial(self.group_steps.register, group, topic, partition_count)
+        )
 
     async def delete_group(self, group: str, active_members: int = 0) -> bool:
         """Delete a group. Return False if it does not exist.
@@ -394,46 +302,9 @@ class Lifecycle:
         This is refused with ``group_referenced`` while a decided commit has an offset for the
         group.
         """
-        return await self._steps.run(partial(self._unregister, enum_text(group), active_members))
-
-    async def _unregister(self, group: str, active_members: int) -> bool:
-        self._topics.refuse_if_marked(layout.INTERNAL_TOPIC)
-        self._groups.refuse_if_marked(group)
-        record = self._groups.build_tombstone(group, active_members)
-        if record is None:
-            return False
-        path = layout.INTERNAL_TOPIC
-        self._refuse_if_committing("group_referenced", path, {group})
-        text = f'group "{group}" lifecycle update in progress'
-        refusal = StoreError("topic_lifecycle_in_progress", text, path=path, group=group)
-        self._groups.mark(group, record.topic, refusal)
-        try:
-            await self._journal.make_durable()
-            self._refuse_if_committing("group_referenced", path, {group})
-            await self._groups.write_lifecycle_record(record)
-        finally:
-            self._groups.unmark(group, refusal)
-        await self._grow_internal_topic_if_needed()
-        return True
-
-    async def _grow_internal_topic_if_needed(self) -> None:
-        """Add partitions to the internal topic if there are enough groups.
-
-        A failure is only logged and kept in :attr:`growth_warning`.
-        """
-        wanted = self._groups.wanted_partitions
-        if wanted <= self._groups.partitions:
-            return
-        try:
-            change = await self._run_file_job(partial(self.manifest.ensure_internal_topic, wanted))
-        except (StoreError, FormatError, OSError) as error:
-            cause = reason(error) if isinstance(error, OSError) else error.message
-            self.growth_warning = f"{layout.INTERNAL_TOPIC} did not grow: {cause}"
-            log.warning("%s", self.growth_warning)
-            return
-        self.growth_warning = None
-        self._topics.declare(change.definition)
-        self._groups.partitions = change.definition.partitions
+        return await self._steps.run(
+            partial(self.group_steps.delete, enum_text(group), active_members)
+        )
 
 
 def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]:

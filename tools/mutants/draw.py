@@ -71,6 +71,7 @@ SOURCES = (
     "cursus/formats/zero_tail.py",
     "cursus/replay/unsynced_tail.py",
     # Creating, truncating and deleting topics
+    "cursus/broker/group_steps.py",
     "cursus/broker/lifecycle.py",
     # The verdict on a loss, and the recovery from it
     "inspect_db/incident/*.py",

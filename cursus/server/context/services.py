@@ -64,7 +64,7 @@ class Services:
             storage.groups, machine.ticks_ns, machine.moment, random, session_timeout_ns
         )
         # Operations on topics ask this callback how many members a group has.
-        storage.lifecycle.count_members = self.members.count
+        storage.lifecycle.group_steps.count_members = self.members.count
         #: Round-robin counters by topic name. They select the partition for the next record.
         self.partition_counters: Counter[str] = Counter()
         #: Round-robin counters by pattern, partition and group. They select the topic that a

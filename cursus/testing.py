@@ -22,7 +22,14 @@ __all__ = ["Broker", "BrokerFailure"]
 
 _HOST: Final = "127.0.0.1"
 #: Settings that a test cannot set, so that it never reaches a real directory or port.
-_FIXED_SETTINGS: Final = ("log_dir", "host", "broker_port", "health_check_port", "exporter_port")
+_FIXED_SETTINGS: Final = (
+    "log_dir",
+    "host",
+    "monitoring_host",
+    "broker_port",
+    "health_check_port",
+    "exporter_port",
+)
 _DEFAULTS: Final = {
     # A laptop with a nearly full disk can still run the tests.
     "storage_min_free_bytes": 0,

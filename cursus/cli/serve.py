@@ -19,7 +19,7 @@ from cursus.settings.table import SETTINGS, ConfigError
 
 #: The options under each heading of the help, in order. Any others are listed under "Options".
 _SECTIONS: Final = {
-    "Network": "--host --port --health-port --exporter --exporter-port",
+    "Network": "--host --port --monitoring-host --health-port --exporter --exporter-port",
     "Security": "--tls --tls-cert --tls-key --enable-sasl",
     "Storage": "--log-dir --segment-size --segment-roll-time-ms --index-size "
     "--index-interval-bytes",
@@ -111,9 +111,9 @@ def serve(file: str | None, **options: str | None) -> None:
 
     \b
     Example:
-      cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
+      cursus serve --log-dir /var/lib/cursus
 
-    By default, the broker listens on every interface and has no authentication.
+    By default, only this machine can reach the broker.
 
     The configuration file overrides options, and environment variables override the file. Options
     for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.

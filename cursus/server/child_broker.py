@@ -47,7 +47,6 @@ from cursus.settings.load import LoadedConfig, load_without_corrections
 from cursus.settings.table import Config, ConfigError, User
 from cursus.storage.disk import log_once
 
-_HOST: Final = "127.0.0.1"
 #: The end of a log line that promises a retry. It is removed, because this broker will be killed.
 _RETRY_PROMISE: Final = re.compile("; (they resume when|the broker keeps trying).*")
 
@@ -80,7 +79,6 @@ def serve() -> None:
     request = _read_start_request(parent)
     config = Config(
         **request["settings"],
-        host=_HOST,
         broker_port=0,
         health_check_port=0,
         exporter_port=0,
@@ -109,7 +107,6 @@ def serve_test() -> None:
     config = replace(
         load_without_corrections(request["settings"]),
         log_dir=request["log_dir"],
-        host=_HOST,
         broker_port=client_port,
         health_check_port=health_port,
         exporter_port=metrics_port,

@@ -158,11 +158,6 @@ class Process:
             log.warning("%s", warning)
         for warning in self._loaded.overridden_options:
             logs.warn_at_any_level(log, warning)
-        if self.config.listens_everywhere and not self.config.enable_sasl:
-            log.warning(
-                "the broker listens on every interface without logins, so anyone who can reach it "
-                "can read and delete data; use --host 127.0.0.1, or set enable_sasl"
-            )
 
     def _warn_about_directory_access(self) -> None:
         log_dir = self.config.log_dir
@@ -218,7 +213,7 @@ class Process:
             "Cursus %s is ready after %.1f s on %s. Data: %s. Settings given: %s.",
             __version__,
             seconds,
-            self._describe_port(self.config.broker_port),
+            self._describe_port("broker_port"),
             self.config.log_dir,
             ", ".join(given) or "none",
         )
@@ -274,19 +269,19 @@ class Process:
         for key in _SERVER_NAMES:
             try:
                 if key != "exporter_port" or self.config.enable_exporter:
-                    listener.check_port(getattr(self.config, key), self.config.host)
+                    listener.check_port(*self._get_port_and_host(key))
             except OSError as error:
                 raise self._bind_error(key, error) from error
 
     def _bind(self, key: str) -> socket.socket:
         """Listen on the port of the setting ``key``. Raises :class:`FatalError`."""
         try:
-            return listener.bind(getattr(self.config, key), self.config.host)
+            return listener.bind(*self._get_port_and_host(key))
         except OSError as error:
             raise self._bind_error(key, error) from error
 
     def _bind_error(self, key: str, error: OSError) -> FatalError:
-        port = self._describe_port(getattr(self.config, key))
+        port = self._describe_port(key)
         text = f"start {_SERVER_NAMES[key]}: {port}: {error.strerror or error}"
         if error.errno == errno.EADDRINUSE:
             source = self._loaded.sources.get(key, "default")
@@ -300,8 +295,13 @@ class Process:
             text += f"; stop the program that uses the port, or {remedy}"
         return FatalError(text)
 
-    def _describe_port(self, port: int) -> str:
-        return f"port {port} of {self.config.host}" if self.config.host else f"port {port}"
+    def _get_port_and_host(self, key: str) -> tuple[int, str]:
+        host = self.config.host if key == "broker_port" else self.config.monitoring_host
+        return getattr(self.config, key), host
+
+    def _describe_port(self, key: str) -> str:
+        port, host = self._get_port_and_host(key)
+        return f"port {port} of {host}" if host else f"port {port}"
 
     def _get_clients(self) -> Clients | None:
         return self._client_server.clients if self._client_server is not None else None

@@ -15,6 +15,8 @@ from cursus.settings.table import SETTINGS, Config, ConfigError
 log = logging.getLogger(__name__)
 
 _LOG_SETTINGS: Final = ("log_level", "log_format")
+#: The principal of a connection without a login.
+_ANONYMOUS: Final = ""
 
 
 class Reloader:
@@ -33,8 +35,8 @@ class Reloader:
         new = self._load_or_keep_config()
         reloadable = [*_LOG_SETTINGS]
         # Switching SASL or TLS off needs a restart. Until then, the old users and files must stay.
-        if new.enable_sasl == old.enable_sasl:
-            reloadable.append("sasl_users")
+        if new.enable_sasl or not old.enable_sasl:
+            reloadable += ["enable_sasl", "sasl_users"]
         if new.use_tls == old.use_tls:
             reloadable += ["tls_cert_path", "tls_key_path"]
         self.config = replace(old, **{name: getattr(new, name) for name in reloadable})
@@ -61,10 +63,21 @@ class Reloader:
     def apply_users(self, clients: Clients) -> None:
         """Use the current users, and disconnect the clients that have lost a right."""
         security = clients.services.security
-        if security.enabled and set(self.config.sasl_users) != set(security.users):
-            closed = clients.disconnect(security.replace_users(self.config.sasl_users))
-            log.info(
-                "the broker now has %s; it closed %s with an outdated login",
-                format_quantity(len(self.config.sasl_users), "user"),
-                format_quantity(closed, "connection"),
-            )
+        users = self.config.sasl_users
+        if self.config.enable_sasl and not security.enabled:
+            security.replace_users(users)
+            security.enabled = True
+            # Nobody has logged in yet. A stream or a waiting read would go on without a check.
+            closed = clients.disconnect({_ANONYMOUS})
+            reason = "without a login"
+        elif security.enabled and set(users) != set(security.users):
+            closed = clients.disconnect(security.replace_users(users))
+            reason = "with an outdated login"
+        else:
+            return
+        log.info(
+            "the broker now has %s; it closed %s %s",
+            format_quantity(len(users), "user"),
+            format_quantity(closed, "connection"),
+            reason,
+        )

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from typing import Any, Final
 
-from cursus.settings import document, keys, lookalikes
+from cursus.settings import access, document, keys, lookalikes
 from cursus.settings.table import (
     SAFETY_SETTINGS,
     SETTINGS,
@@ -80,6 +80,14 @@ def load(
     for key, value in values.items():
         with error_context(sources[key]):
             values[key] = _correct_value(key, value, warnings)
+    if needs_users and access.is_open_by_accident(values):
+        raise ConfigError(
+            f"other machines can reach host {values['host']!r} ({sources['host']}), and could read "
+            "and delete all data. Either require logins with sasl_users (variable SASL_USERS), or "
+            "admit everybody with `enable_sasl: false` (variable ENABLE_SASL=false)"
+        )
+    for switch, cause in access.find_implied_switches(values).items():
+        values[switch], sources[switch] = True, sources[cause]
     config = _reconcile(Config(**values))
     _validate(config, needs_users=needs_users)
     warnings += _warn_of_ineffective_settings(config, sources, environment)
@@ -134,10 +142,6 @@ def _warn_of_ineffective_settings(
         is_ignored = text and name not in _VARIABLES and name not in _CLUSTER_VARIABLES
         if is_ignored and (warning := lookalikes.check_variable(name, text, config)):
             yield warning
-    if config.sasl_users and sources["enable_sasl"] == "default":
-        yield "sasl_users is set, but without enable_sasl no client has to log in"
-    if config.tls_cert_path and sources["use_tls"] == "default":
-        yield "tls_cert_path is set, but without use_tls no connection is encrypted"
 
 
 def load_without_corrections(settings: Mapping[str, object]) -> Config:
@@ -156,6 +160,7 @@ def load_without_corrections(settings: Mapping[str, object]) -> Config:
         if value is None or correct_setting(key, value) != value:
             raise ConfigError(f"{key} cannot be {supplied!r}")
         values[key] = _correct_value(key, value, warnings=[])
+    values |= dict.fromkeys(access.find_implied_switches(values), True)
     config = _reconcile(Config(**values))
     _validate(config)
     return config

@@ -58,7 +58,7 @@ def from_text(setting: Setting, text: str) -> Any:
         return parse_cleanup_policy(text)
     if setting.key == "log_retention_hours":
         return _parse_hours(text)
-    if setting.key == "host":
+    if setting.key in {"host", "monitoring_host"}:
         return _parse_host(text)
     if isinstance(setting.default, bool):
         return parse_boolean(text)

@@ -18,6 +18,7 @@ import msgspec
 from cursus.console.display import safe_text
 from cursus.console.shell import quote as quote
 from cursus.formats.recovery import positions
+from cursus.settings.table import EVERY_INTERFACE
 
 _OUTPUT_SUFFIXES: Final = ("saved", "archive", "expected.json")
 #: ``salvage`` and ``restore`` exit with 3 if they have left something out, and have named it.
@@ -182,13 +183,8 @@ class AddressOptions(NamedTuple):
 
 def format_address_options(settings: Mapping[str, Any]) -> AddressOptions:
     """Return the options with which a client reaches the broker that has these settings."""
-    host = str(settings.get("host") or "")
-    if host in {"", "0.0.0.0", "::"}:
-        host = "localhost"
-    elif ":" in host:
-        host = f"[{host}]"
     port = settings.get("broker_port", 9000)
-    address = f"{host}:{port}"
+    address = f"{_format_host(settings, 'host')}:{port}"
     # The certificate has the name that clients use, and seldom the address of the interface.
     name = settings.get("advertised_client_host") or settings.get("advertised_host")
     if name and settings.get("use_tls"):
@@ -197,12 +193,20 @@ def format_address_options(settings: Mapping[str, Any]) -> AddressOptions:
     # Without a configuration, the operator's profile or CURSUS_BROKER knows the address best.
     broker = f" --broker {quote(address)}" if settings else ""
     broker += " --tls" if settings.get("use_tls") else ""
+    host = _format_host(settings, "monitoring_host")
     url_options = ""
     if "health_check_port" in settings:
         url_options += " --health " + quote(f"http://{host}:{settings['health_check_port']}/ready")
     if "exporter_port" in settings:
         url_options += " --metrics " + quote(f"http://{host}:{settings['exporter_port']}/metrics")
     return AddressOptions(broker, url_options)
+
+
+def _format_host(settings: Mapping[str, Any], key: str) -> str:
+    host = str(settings.get(key) or "")
+    if host in EVERY_INTERFACE:
+        return "localhost"
+    return f"[{host}]" if ":" in host else host
 
 
 def warn_of_address(settings: Mapping[str, Any]) -> str:

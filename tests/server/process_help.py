@@ -69,7 +69,6 @@ def run_process(
     ports = {name: free_port() for name in ("broker_port", "health_check_port", "exporter_port")}
     options = {key: str(value) for key, value in {**ports, **settings}.items()}
     options |= {"log_dir": str(log_dir)}
-    options.setdefault("host", "127.0.0.1")
     options.setdefault("storage_min_free_bytes", "0")
     options.setdefault("storage_min_free_percent", "0")
     loaded = load(options, file=file)

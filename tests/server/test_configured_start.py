@@ -8,7 +8,6 @@ import json
 import os
 import random
 import socket
-from contextlib import closing
 
 import pytest
 import yaml
@@ -17,9 +16,7 @@ from click.testing import CliRunner
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
 from cursus.formats.record import Record
-from cursus.server.process import FatalError
 from cursus.settings.table import ConfigError
-from cursus.storage.disk.locks import lock_log_directory
 from cursus.storage.log_settings import LogSettings
 from inspect_db.cli import findings, verdict
 from inspect_db.failure import Failure
@@ -51,7 +48,7 @@ def start_broker(log_dir, file=None, work=None, **settings):
         if work:
             await work(process.readiness.services.storage)
 
-    settings = {"host": "127.0.0.1", "enable_exporter": False, **settings}
+    settings = {"enable_exporter": False, **settings}
     return run_process(log_dir, check_broker, file and str(file), **settings).readiness.plan.verdict
 
 
@@ -205,24 +202,27 @@ def test_a_static_group_that_does_not_match_is_skipped(tmp_path, caplog):
     assert [n for n in "abcd" if f"group {n} is skipped" in caplog.text] == ["a", "b", "c"]
 
 
-def test_the_host_applies_to_all_three_ports(tmp_path, monkeypatch, caplog):
-    bound, create = [], socket.create_server
+@pytest.mark.parametrize(
+    ("settings", "client_host", "monitoring_host"),
+    [
+        ({}, "127.0.0.1", "127.0.0.1"),
+        ({"host": "127.0.0.2"}, "127.0.0.2", "127.0.0.1"),
+        ({"host": "localhost", "monitoring_host": "127.0.0.3"}, "127.0.0.1", "127.0.0.3"),
+    ],
+)
+def test_clients_and_monitoring_have_their_own_addresses(
+    tmp_path, monkeypatch, settings, client_host, monitoring_host
+):
+    hosts, create = {}, socket.create_server
 
     def recording(*arguments, **options):
-        bound.append(create(*arguments, **options))
-        return bound[-1]
+        listener = create(*arguments, **options)
+        host, port = listener.getsockname()
+        hosts[port] = host
+        return listener
 
-    async def work(_):
-        assert [s.getsockname()[0] for s in bound if s.fileno() >= 0] == ["127.0.0.1"] * 3
+    async def check(process):
+        assert [hosts[port] for port in process.ports] == [client_host, *[monitoring_host] * 2]
 
     monkeypatch.setattr(socket, "create_server", recording)
-    start_broker(tmp_path, None, work, host="localhost", enable_exporter=True)
-    assert "every interface" not in caplog.text
-
-
-@pytest.mark.parametrize("logins", [True, False])
-def test_a_broker_that_is_open_to_everyone_warns(tmp_path, caplog, logins):
-    # The lock ends this broker before it opens a port.
-    with closing(lock_log_directory(str(tmp_path))), pytest.raises(FatalError):
-        start_broker(tmp_path, host="", enable_sasl=logins, sasl_users="a:b:admin")
-    assert ("every interface without logins" in caplog.text) is not logins
+    run_process(tmp_path, check, **settings)

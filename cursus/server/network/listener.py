@@ -26,15 +26,16 @@ _MAX_RETRY_SECONDS: Final = 1.0
 _HANDSHAKE_SECONDS: Final = 30.0
 _BACKLOG: Final = 1024
 _LAST_PORT: Final = 65535
+_BOTH_FAMILIES: Final = ("", "::")
 
 
-def bind(port: int, host: str = "") -> socket.socket:
-    """Create a socket that listens on ``host``, or else on all interfaces, IPv6 and IPv4.
+def bind(port: int, host: str) -> socket.socket:
+    """Create a socket that listens on ``host``. ``""`` and ``::`` are all interfaces, IPv4 too.
 
     Raises ``OSError``.
     """
     family, address = _resolve_address(port, host)
-    dualstack = family == socket.AF_INET6 and not host
+    dualstack = family == socket.AF_INET6 and host in _BOTH_FAMILIES
     listener = socket.create_server(
         address, family=family, backlog=_BACKLOG, dualstack_ipv6=dualstack
     )
@@ -42,14 +43,14 @@ def bind(port: int, host: str = "") -> socket.socket:
     return listener
 
 
-def check_port(port: int, host: str = "") -> None:
+def check_port(port: int, host: str) -> None:
     """Raise ``OSError`` if :func:`bind` would fail now. No client can connect meanwhile."""
     family, address = _resolve_address(port, host)
     with socket.socket(family) as probe:
         # These are the options that ``create_server`` sets.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, bool(host))
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host not in _BOTH_FAMILIES)
         probe.bind(address)
 
 

@@ -1,0 +1,43 @@
+"""Who can reach a broker: the rules that keep it closed until its owner opens it.
+
+Source: docs/spec/broker.md, sections 6.4 and 6.5.
+"""
+
+import ipaddress
+from collections.abc import Mapping
+from typing import Any
+
+from cursus.settings.table import DEFAULTS, EVERY_INTERFACE
+
+
+def is_loopback(host: str) -> bool:
+    """Can only this machine reach the address? Any name but localhost may resolve to another."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def find_implied_switches(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return each switch that is not set, but is on because of another setting, with that key."""
+    causes = (
+        ("enable_sasl", "sasl_users"),
+        ("use_tls", "tls_key_path"),
+        ("use_tls", "tls_cert_path"),
+    )
+    return {switch: key for switch, key in causes if values.get(key) and switch not in values}
+
+
+def is_open_by_accident(values: Mapping[str, Any]) -> bool:
+    """Could other machines connect without a login, although no setting asks for that?"""
+    has_decided = "enable_sasl" in values or values.get("sasl_users")
+    return not has_decided and not is_loopback(values.get("host", DEFAULTS.host))
+
+
+def opens_access(key: str, old: Any, new: Any) -> bool:
+    """Would the ``new`` value of a setting admit clients that the ``old`` one keeps out?"""
+    if key in {"enable_sasl", "use_tls"}:
+        return bool(old and not new)
+    if key in {"host", "monitoring_host"}:
+        return old != new and old not in EVERY_INTERFACE and not is_loopback(new)
+    return False

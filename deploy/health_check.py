@@ -1,4 +1,7 @@
-"""The health check of the image. It exits with 0 if the broker in this container is ready."""
+"""The health check of the image. It exits with 0 if the broker in this container is ready.
+
+With the argument ``/live``, it is enough that the broker responds.
+"""
 
 import os
 import sys
@@ -11,19 +14,21 @@ lazy from cursus.settings.load import read_valid_settings
 lazy from cursus.settings.table import ConfigError
 
 
-def find_port() -> int:
-    """Return the health port. As for the broker, the variable overrides the file."""
-    port = os.environ.get("HEALTH_CHECK_PORT")
-    if not port and (file := os.environ.get("CONFIG_PATH")):
+def find_address() -> tuple[str, int]:
+    """Return the address of the health port. As for the broker, a variable overrides the file."""
+    in_file = {}
+    if file := os.environ.get("CONFIG_PATH"):
         # A broker keeps running after a bad edit of its file.
         with suppress(OSError, ConfigError):
-            port = read_valid_settings(file).get("health_check_port")
-    return int(port or 9080)
+            in_file = read_valid_settings(file)
+    host = os.environ.get("MONITORING_HOST") or in_file.get("monitoring_host") or "127.0.0.1"
+    port = os.environ.get("HEALTH_CHECK_PORT") or in_file.get("health_check_port") or 9080
+    return host, int(port)
 
 
 if __name__ == "__main__":
     # Unlike urllib, http.client ignores http_proxy, which Docker can set in every container.
-    health = HTTPConnection("127.0.0.1", find_port(), timeout=2)
+    health = HTTPConnection(*find_address(), timeout=5)
     # /live returns status 200 even if the broker refuses its log directory.
-    health.request("GET", "/ready")
+    health.request("GET", sys.argv[1] if sys.argv[1:] else "/ready")
     sys.exit(health.getresponse().status != HTTPStatus.OK)

@@ -1,5 +1,4 @@
 # A pod with the account and the volumes of kubernetes.yaml, but without a broker. Set the image.
-# If you have given the broker a configuration file, mount it here too.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -31,7 +30,9 @@ spec:
         - {name: data, mountPath: /var/lib/cursus}
         - {name: backups, mountPath: /var/backups/cursus}
         - {name: tmp, mountPath: /tmp}
+        - {name: config, mountPath: /etc/cursus, readOnly: true}
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: cursus-data}}
     - {name: backups, persistentVolumeClaim: {claimName: cursus-backups}}
     - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
+    - {name: config, secret: {secretName: cursus-config, defaultMode: 0440}}

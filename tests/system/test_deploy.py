@@ -26,6 +26,9 @@ HEALTH_CHECK = str(ROOT / "deploy" / "health_check.py")
 def test_the_example_configuration_is_accepted() -> None:
     loaded = load(file=str(ROOT / "deploy" / "cursus.yaml"))
     assert loaded.config.log_dir == "/var/lib/cursus"
+    assert (loaded.config.host, loaded.config.monitoring_host) == ("127.0.0.1", "127.0.0.1")
+    assert loaded.config.backup_series_dir == "/var/backups/cursus"
+    assert loaded.config.log_retention_hours == -1
     assert not loaded.warnings
 
 
@@ -92,6 +95,8 @@ def test_the_health_check_of_the_image_asks_the_broker_itself(tmp_path: Path) ->
             process.readiness.phase = phase
             check = await asyncio.create_subprocess_exec(sys.executable, HEALTH_CHECK, env=env)
             assert await check.wait() == status
+        check = await asyncio.create_subprocess_exec(sys.executable, HEALTH_CHECK, "/live", env=env)
+        assert await check.wait() == 0
 
     run_process(tmp_path / "logs", look)
 
@@ -110,7 +115,13 @@ def test_the_health_check_finds_its_port(tmp_path, monkeypatch, variable, text, 
     (tmp_path / "cursus.yaml").write_text(text)
     monkeypatch.setenv("CONFIG_PATH", str(tmp_path / "cursus.yaml"))
     monkeypatch.setenv("HEALTH_CHECK_PORT", variable)
-    assert runpy.run_path(HEALTH_CHECK)["find_port"]() == port
+    assert runpy.run_path(HEALTH_CHECK)["find_address"]() == ("127.0.0.1", port)
+
+
+def test_the_health_check_follows_the_monitoring_address(tmp_path, monkeypatch) -> None:
+    (tmp_path / "cursus.yaml").write_text("monitoring_host: 10.0.0.5")
+    monkeypatch.setenv("CONFIG_PATH", str(tmp_path / "cursus.yaml"))
+    assert runpy.run_path(HEALTH_CHECK)["find_address"]() == ("10.0.0.5", 9080)
 
 
 def test_the_builder_gets_exactly_what_the_image_copies() -> None:
@@ -142,7 +153,7 @@ def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
 def test_the_pod_advertises_its_name_in_the_service() -> None:
     *_, service, stateful = yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_bytes())
     (container,) = stateful["spec"]["template"]["spec"]["containers"]
-    namespace, host, _ = container["env"]
+    namespace, host, *_ = container["env"]
     assert namespace["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.namespace"}}
     value = host["value"].replace(f"$({namespace['name']})", "shop")
     loaded = load(environment={namespace["name"]: "shop", host["name"]: value})
@@ -172,15 +183,48 @@ def test_the_timers_of_containers_run_the_commands_of_the_page() -> None:
     assert binding["roleRef"]["name"] == role["metadata"]["name"]
 
 
-def test_the_broker_watches_the_backups_on_every_platform() -> None:
+def load_in_container(file: Path, variables: dict[str, str]) -> Config:
+    """Return the settings of a broker in the image, with ``file`` as its mounted configuration."""
+    in_image = dict(re.findall(r"([A-Z_]+)=(\S+)", read_shipped("Dockerfile")))
+    assert variables["CONFIG_PATH"] == "/etc/cursus/cursus.yaml"
+    return load(environment=in_image | variables | {"CONFIG_PATH": str(file)}).config
+
+
+def read_docker_variables() -> dict[str, str]:
+    command = re.search(r"docker run -d .*? cursus\n", read_shipped("README.md"), re.DOTALL)[0]
+    return dict(re.findall(r"-e (\w+)=(\S+)", command))
+
+
+def read_pod_variables() -> dict[str, str]:
     *_, stateful = yaml.safe_load_all(read_shipped("kubernetes.yaml"))
-    in_pod = stateful["spec"]["template"]["spec"]["containers"][0]["env"]
-    for loaded in (
-        load(file=str(ROOT / "deploy" / "cursus.yaml")),
-        load(environment=dict(re.findall(r"([A-Z_]+)=(\S+)", read_shipped("Dockerfile")))),
-        load(environment={it["name"]: it.get("value", "") for it in in_pod}),
-    ):
-        assert loaded.config.backup_series_dir == "/var/backups/cursus"
+    variables = stateful["spec"]["template"]["spec"]["containers"][0]["env"]
+    return {it["name"]: it.get("value", "") for it in variables}
+
+
+@pytest.mark.parametrize("read_variables", [read_docker_variables, read_pod_variables])
+def test_a_container_starts_only_with_users(tmp_path: Path, read_variables) -> None:
+    file, text = tmp_path / "cursus.yaml", read_shipped("cursus.yaml")
+    file.write_text(text)
+    with pytest.raises(ConfigError, match="sasl_users"):
+        load_in_container(file, read_variables())
+    text = re.sub(r"(?m)^# (?=sasl_users|  )", "", text)
+    file.write_text(text.replace(" token:\n", " token: secret\n"))
+    config = load_in_container(file, read_variables())
+    assert config.enable_sasl
+    assert (config.host, config.monitoring_host) == ("0.0.0.0", "127.0.0.1")
+    assert config.backup_series_dir == "/var/backups/cursus"
+
+
+def test_the_pod_mounts_the_secret_of_the_page_and_probes_from_inside() -> None:
+    *_, stateful = yaml.safe_load_all(read_shipped("kubernetes.yaml"))
+    pod = stateful["spec"]["template"]["spec"]
+    (secret,) = (it["secret"] for it in pod["volumes"] if "secret" in it)
+    name = re.search(r"create secret generic (\S+)", read_shipped("README.md"))[1]
+    assert secret == {"secretName": name, "defaultMode": 0o440}
+    (container,) = pod["containers"]
+    for probe, path in (("livenessProbe", "/live"), ("readinessProbe", "/ready")):
+        command = ["python", "/opt/cursus/health_check.py", path]
+        assert container[probe]["exec"] == {"command": command}
 
 
 def test_the_newest_entry_of_the_changelog_is_this_version() -> None:

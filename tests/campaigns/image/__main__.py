@@ -23,6 +23,7 @@ from campaigns.server.image import run_on_host
 
 _ENGINES = {"buildah": Buildah, "docker": Docker}
 _EXEC = "docker exec cursus "
+_CA = "--ca /etc/cursus/broker.pem"
 _SECONDS = 180
 
 
@@ -41,38 +42,39 @@ class Site:
             listener.close()
         _, command = guide.find_block("Docker", "docker build")
         self.options = re.sub(
-            r"-v (\S+):(\S+)",
+            r"-v (\w\S+):(\S+)",
             lambda it: f"-v {shlex.quote(engine.create_volume(it[1], it[2]))}:{it[2]}",
             re.fullmatch("docker run -d --name cursus (.*) cursus", command)[1],
-        )
+        ).replace("-v /etc/cursus", f"-v {shlex.quote(str(self.etc))}")
 
-    def configure(self) -> None:
-        """Install the shipped file, with new tokens and a new certificate."""
+    def configure(self, *, tls: bool) -> None:
+        """Install the shipped file, with new tokens, and optionally with a new certificate."""
         text = (ROOT / "deploy/cursus.yaml").read_text("utf-8")
-        text = re.sub(r"(?m)^# (?=use_tls|tls_|enable_sasl|sasl_users|  )", "", text)
+        text = re.sub(r"(?m)^# (?=sasl_users|  )", "", text)
         for name, port in self.ports.items():
             text = re.sub(rf"{name}: \d+", f"{name}: {port}", text)
         for user in self.logins:
             token = f"t{secrets.token_hex()}"
             text = text.replace(" token:\n", f" token: {token}\n", 1)
-            self.logins[user] = f"--ca /etc/cursus/broker.pem --principal {user} --token {token}"
-        (self.work / "deploy").mkdir(exist_ok=True)
-        (self.work / "deploy/cursus.yaml").write_text(text)
-        for file in certificate(self.work, "127.0.0.1", kind="IP"):
-            file.replace(file.with_stem("broker"))
-        for command in guide.find_block("Docker", "install -D"):
-            run_on_host("env", "-C", self.work, *shlex.split(command.replace("/etc/cursus", "etc")))
+            self.logins[user] = f"--principal {user} --token {token} {_CA if tls else ''}"
+        if tls:
+            text = text.replace("# tls_", "tls_")
+            for file in certificate(self.work, "127.0.0.1", kind="IP"):
+                file.replace(file.with_stem("broker"))
+            self._install("broker.key")
+        else:
+            (self.work / "deploy").symlink_to(ROOT / "deploy")
+            self._install("install -D")
+        (self.etc / "cursus.yaml").write_text(text)
+
+    def _install(self, word: str) -> None:
+        (command,) = guide.find_block("Docker", word)
+        run_on_host("env", "-C", self.work, *shlex.split(command.replace("/etc/cursus", "etc")))
 
     @contextmanager
     def broker(self) -> Iterator[None]:
         """Start a container, wait until it is healthy, and finally stop it with SIGTERM."""
-        if self.etc.exists():
-            (more,) = guide.find_block("Docker", "CONFIG_PATH")
-            more = more.replace("-v /etc/cursus", f"-v {shlex.quote(str(self.etc))}")
-            more = more.replace("broker.example.com", "127.0.0.1")
-        else:
-            more = " ".join(f"-e {name.upper()}={port}" for name, port in self.ports.items())
-        options = re.sub(r" -p \S+", "", f"{self.options} {more} -e BROKER_HOST=127.0.0.1")
+        options = re.sub(r" -p \S+", "", f"{self.options} -e BROKER_HOST=127.0.0.1")
         self.engine.start(shlex.split(options))
         self.wait_for(self._is_listening)
         self.wait_for(lambda: self.check_health(self.engine.enter()) == 0)
@@ -117,24 +119,35 @@ class Site:
 def follow_guide(site: Site) -> Iterator[str]:
     """Yield the name of each step before it begins."""
     engine = site.engine
-    yield "New volumes, without a configuration"
+    yield "New volumes, with users"
+    site.configure(tls=False)
     with site.broker():
-        site.run("cursus topic create orders --partitions 1")
+        site.run(f"cursus topic create orders --partitions 1 {site.logins['operator']}")
         site.work_for_a_day()
+        site.run("! cursus topic list")
 
-    yield "Users and TLS, with the ports in the file"
-    site.configure()
+        yield "A second broker without users refuses the image's address"
+        # The running broker has this port, so not even a faulty image can listen there.
+        port = site.ports["broker_port"]
+        refusal = run_on_host(
+            *engine.enter_volumes(),
+            *("sh", "-c", f"! timeout 60 cursus serve --port {port} 2>&1"),
+        )
+        assert "enable_sasl: false" in refusal, refusal
+
+    yield "Users and TLS"
+    site.configure(tls=True)
     with site.broker():
         site.work_for_a_day()
-        site.run("! cursus topic list --ca /etc/cursus/broker.pem")
+        site.run(f"! cursus topic list {_CA}")
         yield "SIGHUP, with new tokens and a new certificate"
         old_login = site.logins["operator"]
-        site.configure()
+        site.configure(tls=True)
         site.run_documented("kill -HUP")
         site.wait_for(lambda: "the certificate was reloaded" in engine.read_log())
         site.run(f"cursus ping {site.logins['operator']}; ! cursus ping {old_login}")
 
-    yield "Volumes and a configuration of group 999, as earlier images had"
+    yield "Volumes and a configuration of group 999"
     volumes = ["/var/lib/cursus", "/var/backups/cursus"]
     run_on_host(*engine.enter_volumes(as_root=True), "chown", "-R", "10001:999", *volumes)
     run_on_host("chgrp", "-R", "999", site.etc)

@@ -60,7 +60,7 @@ class Guest:
 
     def install_units(self, more_settings: str = "") -> None:
         """Install and start the shipped files as the guide says."""
-        self.append_text("deploy/cursus.yaml", f"host: 127.0.0.1\n{more_settings}")
+        self.append_text("deploy/cursus.yaml", more_settings)
         self.run("cd deploy", *guide.find_block("systemd", "systemctl enable"))
         self.wait_for_broker()
 

@@ -52,7 +52,6 @@ class Site:
         port, self.health, metrics = (str(free_port()) for _ in range(3))
         settings = {
             "CURSUS_BROKER": f"127.0.0.1:{port}",
-            "BROKER_HOST": "127.0.0.1",
             "BROKER_PORT": port,
             "HEALTH_CHECK_PORT": self.health,
             "EXPORTER_PORT": metrics,
@@ -63,7 +62,7 @@ class Site:
         self.host.write("shop.py", Path(__file__).with_name("shop.py").read_text())
         self.serve, self.options = "cursus serve", ""
         if not self.host.container:
-            text = (DEPLOY / "cursus.yaml").read_text().replace("# host:", "host:")
+            text = (DEPLOY / "cursus.yaml").read_text()
             for fixed, free in {"9000": port, "9080": self.health, "9100": metrics}.items():
                 text = text.replace(f": {fixed} ", f": {free} ")
             self.host.write("cursus/cursus.yaml", text)

@@ -150,9 +150,9 @@ test-deps:
 	@{ command -v bsdtar && command -v zstd && command -v xz && command -v restic; } >/dev/null || { \
 		apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y \
 		--no-install-recommends tar libarchive-tools zstd xz-utils restic; }
-	@{ command -v bwrap && command -v bindfs && test -x /sbin/debugfs; } >/dev/null || { apt-get -qq update && \
-		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
-		bubblewrap bindfs e2fsprogs; }
+	@{ command -v bwrap && command -v bindfs && command -v ip && test -x /sbin/debugfs; } >/dev/null || { \
+		apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
+		bubblewrap bindfs e2fsprogs iproute2; }
 	@command -v promtool >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
 		apt-get -qq -o APT::Sandbox::User=root download prometheus && dpkg-deb -x *.deb . && \
 		install usr/bin/promtool /usr/local/bin && rm -r $$work; }

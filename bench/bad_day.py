@@ -123,7 +123,7 @@ def _reserve_port() -> Iterator[int]:
 def _served(log_dir: Path, checkout: Path | None, **more: str) -> Iterator[_Broker]:
     reserved = ExitStack()
     port, health, metrics = (reserved.enter_context(_reserve_port()) for _ in range(3))
-    words = f"serve --host 127.0.0.1 --port {port} --health-port {health} --exporter-port {metrics}"
+    words = f"serve --port {port} --health-port {health} --exporter-port {metrics}"
     command = [sys.executable, "-m", "cursus.cli.main", *words.split(), "--log-dir", str(log_dir)]
     settings = {"STORAGE_MIN_FREE_PERCENT": "0", "MAX_TOPICS": "20000", **more}
     with (

@@ -388,6 +388,11 @@ class BlockingStorage:
         return self._loop.run(self.inner.lifecycle.create_topic(name, given))
 
     @writing
+    def alter_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+        """Add partitions to a topic, or change its policy. Omitted settings keep their values."""
+        return self._loop.run(self.inner.lifecycle.alter_topic(name, given))
+
+    @writing
     def delete_topic(self, name: str) -> bool:
         """Delete a topic with its groups. Return False if its directory still exists."""
         name = enum_text(name)

@@ -117,17 +117,19 @@ class Lifecycle:
             log.warning("%s", text)
         return change
 
-    async def alter_topic(self, name: str, min_in_sync_replicas: int | None) -> TopicDefinition:
-        """Set how many replicas ``acks=all`` needs. ``None`` restores the broker's default."""
-        return await self._steps.run(partial(self._alter, enum_text(name), min_in_sync_replicas))
+    async def alter_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+        """Add partitions to a topic, or change its policy. Omitted settings keep their values.
 
-    async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
+        ``None`` for ``min_in_sync_replicas`` restores the broker's default.
+        """
+        name = enum_text(name)
+        return await self._steps.run(partial(self._alter, name, _normalize_settings(name, given)))
+
+    async def _alter(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
         self._topics.refuse_if_marked(name)
-        changed = await self._steps.run_file_job(
-            partial(self.manifest.set_min_in_sync_replicas, name, minimum)
-        )
-        self._topics.declare(changed)
-        return changed
+        change = await self._steps.run_file_job(partial(self.manifest.alter, name, fields))
+        self._topics.declare(change.definition)
+        return change
 
     def _require_unreferenced(self, topic: str) -> None:
         """Refuse a new topic that would take over groups of an earlier topic with this name.

@@ -36,6 +36,11 @@ MAX_SEPARATORS: Final = 1 << 16
 #: With ``probe=true``, a request only asks whether something exists. The response is the same, but
 #: the metrics do not count "not found" as an error. Upstream Cursus ignores the field.
 PROBE_FIELD: Final = "probe"
+#: ``CREATE`` creates or changes the topic that ``topic`` names. With ``new_topic`` in its place, it
+#: never changes a topic, and with ``existing_topic`` it never creates one. These are not flags,
+#: which upstream Cursus would ignore: it refuses both requests with ``missing_topic``.
+NEW_TOPIC_FIELD: Final = "new_topic"
+EXISTING_TOPIC_FIELD: Final = "existing_topic"
 #: With ``report_blocked=true``, a fetch fails at a transaction whose marker is lost, instead of
 #: returning no records. It is optional, because an error ends the consumers of other clients.
 REPORT_BLOCKED_FIELD: Final = "report_blocked"

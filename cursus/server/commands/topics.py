@@ -22,7 +22,7 @@ from cursus.server.context.request import Call
 from cursus.server.context.responses import Outcome, RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
-from cursus.wire.arguments import parse_signed, parse_unsigned
+from cursus.wire.arguments import EXISTING_TOPIC_FIELD, parse_signed, parse_unsigned
 from cursus.wire.reasons import INVALID_FIELD
 
 _USAGE: Final = {
@@ -151,11 +151,15 @@ def _check_min_replicas(requested: int | None) -> None:
 
 async def create(call: Call) -> bytes:
     """Create a topic, or change the given settings of an existing topic."""
-    name = _require_valid_name(_require_topic(call))
-    settings = _parse_settings(call.arguments)
     lifecycle = call.services.storage.lifecycle
+    if name := call.get(EXISTING_TOPIC_FIELD):
+        step = lifecycle.alter_topic
+    else:
+        name, step = _require_topic(call), lifecycle.create_topic
+    call.services.refuse_if_unavailable(_require_valid_name(name))
+    settings = _parse_settings(call.arguments)
     try:
-        change = await lifecycle.create_topic(name, settings)
+        change = await step(name, settings)
     except (FormatError, StoreError) as error:
         raise _create_error(name, error) from error
     if change.created:
@@ -186,6 +190,8 @@ _POLICY_REFUSALS: Final = {
 
 
 def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
+    if error.code == "topic_not_found":
+        return refuse(error.code, topic=name)
     if error.code in _POLICY_REFUSALS:
         field = _POLICY_REFUSALS[error.code]
         extra_fields = {"field": field} if field else {}
@@ -207,7 +213,7 @@ async def alter(call: Call) -> bytes:
     call.services.require_topic(name)
     _check_min_replicas(requested)
     try:
-        await call.services.storage.lifecycle.alter_topic(name, requested)
+        await call.services.storage.lifecycle.alter_topic(name, {"min_in_sync_replicas": requested})
     except (FormatError, StoreError) as error:
         raise refuse("alter_topic_config_failed", reason=error.message) from error
     return ok(

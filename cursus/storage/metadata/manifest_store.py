@@ -62,7 +62,7 @@ class TopicLimits:
 
 @dataclass(frozen=True, slots=True)
 class TopicChange:
-    """The result of a create request. ``opened`` has the numbers of the new partitions."""
+    """The result of creating or altering a topic. ``opened`` numbers the new partitions."""
 
     definition: TopicDefinition
     created: bool
@@ -177,7 +177,26 @@ class ManifestStore:
             )
         self._refuse_if_truncating(name)
         current = self._definitions.get(name)
-        definition, changed = self._merge_definition(current, name, fields)
+        return self._declare(*self._merge_definition(current, name, fields))
+
+    def alter(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
+        """Change an existing topic, as :meth:`create` does, but refuse what would have no effect.
+
+        That is a policy for ``__consumer_offsets``, and more replicas in sync than the topic has.
+        """
+        current = self._require_topic(name)
+        minimum = fields.get("min_in_sync_replicas")
+        if minimum is not None and not 1 <= minimum <= current.replication_factor:
+            raise FormatError(
+                "min_in_sync_replicas_invalid",
+                f"min_in_sync_replicas {minimum} is not within 1 and {current.replication_factor}",
+            )
+        return self._declare(*manifest_format.patch(current, name, fields))
+
+    def _declare(self, definition: TopicDefinition, changed: bool) -> TopicChange:
+        """Create the logs of the new partitions, and save the manifest with this definition."""
+        name = definition.name
+        current = self._definitions.get(name)
         new_partitions = range(current.partitions if current else 0, definition.partitions)
         if new_partitions:
             self._check_limits(definition)
@@ -186,24 +205,6 @@ class ManifestStore:
         return TopicChange(
             definition, created=current is None, changed=changed, opened=new_partitions
         )
-
-    def set_min_in_sync_replicas(self, name: str, value: int | None) -> TopicDefinition:
-        """Set ``min_in_sync_replicas`` of a topic, or clear it with ``None``.
-
-        The value must be between 1 and the replication factor.
-        """
-        current = self._require_topic(name)
-        if value is not None and not 1 <= value <= current.replication_factor:
-            raise FormatError(
-                "min_in_sync_replicas_invalid",
-                f"min_in_sync_replicas {value} is not within 1 and {current.replication_factor}",
-            )
-        changed = replace(current, policy=replace(current.policy, min_in_sync_replicas=value))
-        if changed != current:
-            changed = replace(changed, revision=_increment(current.revision, "revision_overflow"))
-        manifest_format.check_internal_contract(changed)
-        self._save({**self._definitions, name: changed})
-        return changed
 
     def ensure_internal_topic(self, partitions: int = INTERNAL_PARTITIONS) -> TopicChange:
         """Create ``__consumer_offsets``, or increase its partitions to at least ``partitions``.

@@ -178,9 +178,9 @@ def test_revision_and_epoch_through_create_alter_truncate_and_delete(tmp_path: P
     assert (grown.created, grown.changed, grown.opened) == (False, True, range(1, 3))
     assert grown.definition.revision == 2
     assert not store.create("orders", {"partitions": 3}).changed
-    assert store.set_min_in_sync_replicas("orders", 2).revision == 3
-    assert store.set_min_in_sync_replicas("orders", 2).revision == 3
-    assert store.set_min_in_sync_replicas("orders", None).revision == 4
+    assert store.alter("orders", {"min_in_sync_replicas": 2}).definition.revision == 3
+    assert store.alter("orders", {"min_in_sync_replicas": 2}).definition.revision == 3
+    assert store.alter("orders", {"min_in_sync_replicas": None}).definition.revision == 4
     emptied = store.truncate("orders", 4)
     assert (emptied.revision, emptied.lifecycle_epoch) == (5, 2)
     assert (tmp_path / "orders" / layout.LIFECYCLE_EPOCH).read_bytes() == b"2\n"
@@ -237,7 +237,7 @@ def test_a_manifest_with_another_internal_policy_is_not_rewritten_but_forced(
         (lambda s: s.truncate("nobody", 1), "topic_not_found"),
         (lambda s: s.truncate("orders", 2), "topic_revision_conflict"),
         (lambda s: s.remove_leftover("orders"), "topic_storage_declared"),
-        (lambda s: s.set_min_in_sync_replicas("orders", 9), "min_in_sync_replicas_invalid"),
+        (lambda s: s.alter("orders", {"min_in_sync_replicas": 9}), "min_in_sync_replicas_invalid"),
         (lambda s: s.resume_truncation("orders"), "topic_not_found"),
     ],
 )

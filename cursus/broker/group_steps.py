@@ -1,18 +1,36 @@
-"""The lifecycle steps that register and delete groups.
+"""The lifecycle steps that register, grow and delete groups.
 
 ``cursus.broker.lifecycle`` explains the steps, and runs each of these inside one.
+
+A group *grows* when its topic has more partitions than it. One record does this: a registration
+with the next epoch, the new count and the group's offsets. Whatever names the old epoch must end
+before that record is written::
+
+    accepted commit        is awaited, and the registration carries its offsets
+    later commit           is refused, because the group is marked; the server lets it wait instead
+    decided transaction    is completed, because a startup could not do that in the new epoch
+    open transaction       can no longer commit, as after any rebalance
+
+The topic grows first, so a crash or an error can leave a group too small. The server grows such
+groups when it starts, and the maintenance repeats a growth that has failed.
+
+Source: docs/spec/consumer-metadata.md, section 7.1; docs/spec/README.md, decision 6.
 """
 
+import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics
 from cursus.catalogue.findings import FormatError
 from cursus.formats.arguments import read_integer
+from cursus.host.tasks import start_task
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore
@@ -21,7 +39,10 @@ log = logging.getLogger(__name__)
 
 
 class GroupSteps:
-    """Changes which groups exist. The caller must be inside a step."""
+    """Changes which groups exist, and their partitions. The caller must be inside a step."""
+
+    #: Completes the decided commits for which a growth waits. The storage sets it.
+    transactions: Transactions
 
     def __init__(
         self,
@@ -37,35 +58,121 @@ class GroupSteps:
         #: Returns the number of members of a group. A topic cannot be deleted while its groups have
         #: members.
         self.count_members: Callable[[str], int] = lambda _: 0
+        #: Is called with each group that has grown, before any request can use it again.
+        self.on_growth: Callable[[GroupState], None] = lambda _: None
+        #: The groups that are growing, each with an event for the end of the attempt.
+        self.growing: dict[str, asyncio.Event] = {}
+        #: The groups that the last attempt has left too small, each with the reason.
+        self.failed_growths: dict[str, str] = {}
         self._steps = steps
         self._manifest = manifest
         self._topics = topics
         self._groups = groups
         self._journal = journal
 
-    async def register(self, group: str, topic: str, partition_count: int | None) -> bool:
-        """Register a group. Return False if an identical group already exists."""
+    async def register(
+        self, group: str, topic: str, partition_count: int | None, at_latest: bool = False
+    ) -> bool:
+        """Register or grow a group. Return False if it exists, and nothing has changed.
+
+        With ``at_latest``, a new group begins at the high watermarks of its partitions.
+        """
         self._topics.refuse_if_marked(topic)
         if partition_count is None:
             partition_count = self._topics.definition(topic).partitions
         partition_count = read_integer("partition_count", partition_count)
-        record = self._groups.build_registration(topic, group, partition_count)
+        state, available = self._groups.get(group), self._count_partitions(topic)
+        if state is not None and state.topic == topic:
+            if state.partition_count < partition_count <= available:
+                await self._grow(state, partition_count)
+                return True
+            if 0 < partition_count < state.partition_count <= available:
+                # The group has grown with its topic, and the program still names the first count.
+                partition_count = state.partition_count
+        start = self._list_high_watermarks(topic) if at_latest else None
+        record = self._groups.build_registration(topic, group, partition_count, start)
         if record is None:
             return False
         await self._groups.write_lifecycle_record(record)
         # This is no error, because a program may add the missing partitions later.
-        definition = self._topics.definitions.get(topic)
-        if definition is not None and definition.partitions != partition_count:
+        if available and available != partition_count:
             log.warning(
                 "group %r is registered with a partition count of %d, but topic %r has %d; "
-                "to correct this, delete the group and register it again",
+                "to correct this, %s",
                 group,
                 partition_count,
                 topic,
-                definition.partitions,
+                available,
+                f"register it again with {available}"
+                if partition_count < available
+                else "delete the group and register it again",
             )
         await self.grow_internal_topic_if_needed()
         return True
+
+    def _count_partitions(self, topic: str) -> int:
+        """Return the number of partitions of a topic, or 0 for a pattern or an unknown name."""
+        definition = self._topics.definitions.get(topic)
+        return 0 if definition is None else definition.partitions
+
+    def _list_high_watermarks(self, topic: str) -> dict[int, int]:
+        """Return the high watermark of each partition that has had records."""
+        watermarks = {}
+        for partition in range(self._count_partitions(topic)):
+            _log_start, high_watermark, _log_end = self._topics.offsets((topic, partition))
+            if high_watermark:
+                watermarks[partition] = high_watermark
+        return watermarks
+
+    async def grow(self, groups: Iterable[str]) -> None:
+        """Give these groups the partitions of their topics that they lack.
+
+        A failure is only logged and kept in :attr:`failed_growths`, because the topic has grown.
+        """
+        # The groups grow together, so that their registrations share the fsyncs.
+        attempts = []
+        for name in groups:
+            reported = self.failed_growths.pop(name, None)
+            state = self._groups.get(name)
+            if state is not None and state.partition_count < self._count_partitions(state.topic):
+                attempts.append(start_task(self._try_to_grow(state, reported)))
+        await asyncio.gather(*attempts)
+
+    async def _try_to_grow(self, state: GroupState, reported: str | None) -> None:
+        """Grow a group. Log the reason of a failure, unless it is the one last ``reported``."""
+        try:
+            await self._grow(state, self._count_partitions(state.topic))
+        except (StoreError, FormatError) as error:
+            self.failed_growths[state.name] = error.message
+            if error.message != reported:
+                log.warning(
+                    "group %r does not read the added partitions of topic %r yet, and the broker "
+                    "will try again: %s",
+                    state.name,
+                    state.topic,
+                    error.message,
+                )
+
+    async def _grow(self, state: GroupState, partition_count: int) -> None:
+        """Register a group again, as the module's docstring describes."""
+        group = state.name
+        self._topics.refuse_if_marked(state.topic)
+        self._groups.refuse_if_marked(group)
+        refusal = _update_in_progress_error(group)
+        self._groups.mark(group, state.topic, refusal)
+        self.growing[group] = asyncio.Event()
+        try:
+            await self.transactions.finish_all(self._journal.find_committing_ids({group}))
+            await self._journal.make_durable()
+            if ids := self._journal.find_committing_ids({group}):
+                text = f'the commit of transaction "{ids[0]}" is decided, but not finished'
+                raise StoreError("group_referenced", text, transactional_id=ids[0])
+            record = await self._groups.build_growth(group, partition_count)
+            await self._groups.write_lifecycle_record(record)
+            self.on_growth(state)
+        finally:
+            self._groups.unmark(group, refusal)
+            self.growing.pop(group).set()
 
     async def delete(self, group: str, active_members: int) -> bool:
         """Delete a group. Return False if it does not exist."""
@@ -76,8 +183,7 @@ class GroupSteps:
             return False
         path = layout.INTERNAL_TOPIC
         self.refuse_if_committing("group_referenced", path, {group})
-        text = f'group "{group}" lifecycle update in progress'
-        refusal = StoreError("topic_lifecycle_in_progress", text, path=path, group=group)
+        refusal = _update_in_progress_error(group)
         self._groups.mark(group, record.topic, refusal)
         try:
             await self._journal.make_durable()
@@ -123,3 +229,8 @@ class GroupSteps:
                 path=path,
                 transactional_id=ids[0],
             )
+
+
+def _update_in_progress_error(group: str) -> StoreError:
+    text = f'group "{group}" lifecycle update in progress'
+    return StoreError("topic_lifecycle_in_progress", text, path=layout.INTERNAL_TOPIC, group=group)

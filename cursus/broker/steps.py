@@ -14,7 +14,7 @@ class StepQueue:
     """The queue of steps.
 
     Each step runs in its own task, so that it is completed even if the client disconnects. Other
-    requests never wait for a step. They are refused if they need something that the step has
+    requests do not join the queue. They are refused if they need something that the step has
     marked.
     """
 

@@ -223,6 +223,7 @@ class Storage:
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
         )
+        self.lifecycle.group_steps.transactions = self.transactions
         max_open_bytes = self.settings.transaction_max_open_bytes
         self.coordinator = Coordinator(
             self.transactions, topics, groups, machine.moment, max_open_bytes

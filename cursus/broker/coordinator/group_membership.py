@@ -6,14 +6,13 @@ starts a new generation and assigns all partitions again. Requests with an older
 refused::
 
     join, leave, expiry    generation + 1, new assignments
+    the group grows        the same, if it has members
     heartbeat, sync        record that the member is alive
 
 A member can ask to keep its partitions through such a change, until it has committed them
 (:mod:`cursus.broker.coordinator.partition_holds`).
 
 When a group is deleted and registered again, the new group has no members.
-
-The *epoch* of a group distinguishes it from earlier groups with the same name.
 
 Source: docs/spec/consumer-metadata.md, sections 8.1 to 8.3; docs/spec/README.md, decisions 37, 70
 and 82.
@@ -79,17 +78,15 @@ class Member:
 
 @dataclass(slots=True)
 class Members:
-    """The members of a group by ID. ``epoch`` is the epoch of the group.
+    """The members of a group by ID.
 
     ``registered`` and ``rebalanced`` are the times of the last registration request and the last
     new generation, or 0 if there was none since startup.
 
-    ``partitions`` is the number of partitions to assign. The ``watchers`` are called after each
-    change of the members or the holds.
+    The ``watchers`` are called after each change of the members or the holds.
     """
 
-    epoch: int
-    partitions: int
+    group: GroupState
     generation: int = 0
     registered: int = 0
     rebalanced: int = 0
@@ -112,7 +109,7 @@ class Members:
         self.generation += 1
         self.rebalanced = timestamp
         members = self.sorted_by_id()
-        assignments = assign_ranges(self.partitions, len(members))
+        assignments = assign_ranges(self.group.partition_count, len(members))
         for member, partitions in zip(members, assignments, strict=True):
             member.partitions = partitions
 
@@ -160,8 +157,8 @@ class Membership:
     def members_of(self, group: GroupState) -> Members:
         """Return the members of an existing group."""
         members = self._members.get(group.name)
-        if members is None or members.epoch != group.epoch:
-            members = Members(group.epoch, group.partition_count)
+        if members is None or members.group is not group:
+            members = Members(group)
             self._members[group.name] = members
         return members
 
@@ -236,12 +233,22 @@ class Membership:
             members.rebalance(self._wall_clock())
         member.handover_ns = None if handover is None else handover.timeout_ns
         if handover is not None:
-            existing = range(members.partitions)
+            existing = range(group.partition_count)
             if is_first and handover.holding is not None:  # it has returned after a restart
                 members.holds.reserve(existing, self._monotonic_clock() + self._session_ns)
             members.holds.claim(member, {it for it in handover.holding or () if it in existing})
         self._update_holds(members)
         return self._mark_alive(member)
+
+    def assign_added_partitions(self, group: GroupState) -> None:
+        """Start a new generation for a group that has grown.
+
+        This also fences the open transactions that have offsets for its old epoch.
+        """
+        members = self.members_of(group)
+        if members.by_id:
+            members.rebalance(self._wall_clock())
+            self._update_holds(members)
 
     def _update_holds(self, members: Members) -> None:
         # A member can take a session to learn that it must release a partition.
@@ -300,8 +307,7 @@ class Membership:
         cutoff_ns = self._monotonic_clock() - self._session_ns
         count = 0
         for name, members in list(self._members.items()):
-            state = self._groups.get(name)
-            if state is None or state.epoch != members.epoch:
+            if self._groups.get(name) is not members.group:
                 del self._members[name]
                 continue
             expired_ids = [

@@ -1,4 +1,4 @@
-"""Register and delete consumer groups and commit their offsets, in ``__consumer_offsets``.
+"""Register, grow and delete consumer groups and commit their offsets, in ``__consumer_offsets``.
 
 Each operation appends one record. A commit appends a *snapshot* of all offsets that the group has
 for the topic::
@@ -6,8 +6,10 @@ for the topic::
     register "billing"       registration   epoch 1
     commit {0: 10}           snapshot       epoch 1, revision 1, {0: 10}
     commit {1: 7}            snapshot       epoch 1, revision 2, {0: 10, 1: 7}
-    delete "billing"         tombstone      epoch 2
-    register "billing"       registration   epoch 3
+    its topic grows          registration   epoch 2, more partitions, revision 2, {0: 10, 1: 7}
+    commit {2: 4}            snapshot       epoch 2, revision 3, {0: 10, 1: 7, 2: 4}
+    delete "billing"         tombstone      epoch 3
+    register "billing"       registration   epoch 4
 
 The hash of a record's key selects its partition, and the internal topic grows with the number of
 groups. So the records of a group are spread over several logs, and the next startup orders them by
@@ -44,10 +46,11 @@ from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import (
     REGISTRATION,
     TOMBSTONE,
+    OffsetItem,
     count_internal_partitions,
     group_key,
 )
-from cursus.formats.consumer_offsets.records import ConsumerRecord, SnapshotWriter
+from cursus.formats.consumer_offsets.records import ConsumerRecord, SnapshotWriter, TopicSnapshot
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.json.canonical import INT64, UINT64
 from cursus.formats.record import Record
@@ -206,9 +209,13 @@ class Groups:
     # -- registrations and tombstones ------------------------------------------------------
 
     def build_registration(
-        self, topic: str, group: str, partition_count: int
+        self, topic: str, group: str, partition_count: int, start: Mapping[int, int] | None = None
     ) -> ConsumerRecord | None:
-        """Return the record that registers a group, or ``None`` if an identical group exists."""
+        """Return the record that registers a group, or ``None`` if an identical group exists.
+
+        ``start`` has the offsets at which a new group begins. They get revision 0, which tells them
+        from the commits that a growth carries.
+        """
         if not topic or not group:
             raise StoreError("empty_name", "topic and group names must not be empty")
         if not 0 < partition_count <= _MAX_INT64:
@@ -227,6 +234,30 @@ class Groups:
             self._next_epoch(group),
             topic=topic,
             partition_count=partition_count,
+            initial_offsets=(_build_initial_offsets(topic, 0, start),) if start else (),
+            timestamp=self._clock(),
+        )
+
+    async def build_growth(self, group: str, partition_count: int) -> ConsumerRecord:
+        """Return the registration that gives a group more partitions and carries its offsets.
+
+        This waits until the accepted commits are durable. The caller must keep the group marked
+        until the record is durable too, because a later commit of the old epoch would be lost.
+        """
+        live_group = self._require_group(group)
+        for latest in live_group.latest.values():
+            await latest.log.until_durable(latest.end)
+        state = live_group.state
+        return ConsumerRecord(
+            REGISTRATION,
+            group,
+            self._next_epoch(group),
+            topic=state.topic,
+            partition_count=partition_count,
+            initial_offsets=tuple(
+                _build_initial_offsets(topic, state.revisions[topic], offsets)
+                for topic, offsets in state.offsets.items()
+            ),
             timestamp=self._clock(),
         )
 
@@ -287,11 +318,21 @@ class Groups:
             raise failure from error
         self._epochs[record.group] = record.epoch
         if is_registration:
-            state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
-            self._groups[record.group] = LiveGroup(state)
+            self._apply_registration(record)
         else:
             del self._groups[record.group]
             self._marked.pop(record.group, None)  # the tombstone supersedes all earlier records
+
+    def _apply_registration(self, record: ConsumerRecord) -> None:
+        state = self.get(record.group)
+        if state is None:
+            state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
+        else:  # a group that grows keeps its object, to which its members and requests refer
+            state.partition_count, state.epoch = record.partition_count, record.epoch
+        for initial in record.initial_offsets:
+            state.offsets[initial.topic] = {item.partition: item.offset for item in initial.offsets}
+            state.revisions[initial.topic] = initial.revision
+        self._groups[record.group] = LiveGroup(state)
 
     def _next_epoch(self, group: str) -> int:
         epoch = self._epochs.get(group, 0)
@@ -328,22 +369,7 @@ class Groups:
     ) -> dict[int, int]:
         """Return the offsets by partition, or raise the error for which :meth:`commit` refuses."""
         self.refuse_if_marked(group)
-        live_group = self._require_group(group)
-        _check_topic(live_group.state, topic)
-        current = live_group.offsets(topic)
-        by_partition: dict[int, int] = {}
-        for partition, offset in offsets:
-            if partition in by_partition:
-                raise StoreError(
-                    "duplicate_partition",
-                    f"ERROR: duplicate_partition partition={partition} group={group} topic={topic}",
-                    group=group,
-                )
-            _check_offset(live_group.state, topic, current, partition, offset)
-            by_partition[partition] = offset
-        for partition in by_partition:
-            _check_partition(live_group.state, partition)
-        return by_partition
+        return _check_offsets(self._require_group(group), topic, offsets)
 
     def offsets_log(self, group: str, topic: str) -> PartitionLog:
         """Return the log that gets the next offsets of a group for a topic."""
@@ -358,10 +384,11 @@ class Groups:
         """Commit the staged offsets of a transaction.
 
         Call this only after the commit of the transaction was decided. This call can be repeated,
-        because an offset below the committed offset has no effect.
+        because an offset below the committed offset has no effect. It also works for a marked
+        group, whose growth waits for it.
 
         ``registration_epoch`` is the epoch of the group for which the offsets were staged. If the
-        group was deleted or registered again since then, or the epoch is 0, this raises
+        group has another epoch by now, or the epoch is 0, this raises
         :class:`StoreError`.
 
         Source: docs/spec/consumer-metadata.md, section 7.7.
@@ -384,9 +411,10 @@ class Groups:
             (partition, max(offset, current.get(partition, 0)))
             for partition, offset in sorted(offsets.items())
         ]
+        by_partition = _check_offsets(live_group, topic, new_offsets)
         # The commit is already decided, so it may use the disk space that is normally kept free.
         with self.offsets_log(group, topic).using_reserve():
-            return self.commit(group, topic, new_offsets)
+            return self._add_snapshot(live_group, topic, by_partition)
 
     def _add_snapshot(self, group: LiveGroup, topic: str, offsets: dict[int, int]) -> Accepted:
         """Merge ``offsets`` into the last offsets, and add a snapshot if that changes them."""
@@ -453,6 +481,11 @@ class _PublishOffsets(msgspec.Struct, frozen=True):
             self.state.revisions[self.topic] = self.revision
 
 
+def _build_initial_offsets(topic: str, revision: int, offsets: Mapping[int, int]) -> TopicSnapshot:
+    items = tuple(OffsetItem(partition, offset) for partition, offset in sorted(offsets.items()))
+    return TopicSnapshot(topic, revision, items)
+
+
 def _write_error(
     code: str, group: str, error: StoreError | FormatError, prefix: str = ""
 ) -> StoreError:
@@ -497,6 +530,26 @@ def _check_name(name: str, limit: int) -> None:
     if b"\0" in data or len(data) > limit:
         what = "holds a NUL" if b"\0" in data else f"has more than {limit} bytes"
         raise StoreError("invalid_group_name", f"a name {what}")
+
+
+def _check_offsets(
+    group: LiveGroup, topic: str, offsets: Iterable[tuple[int, int]]
+) -> dict[int, int]:
+    """Return the offsets of a commit by partition, or raise the error that refuses it."""
+    state = group.state
+    _check_topic(state, topic)
+    current = group.offsets(topic)
+    by_partition: dict[int, int] = {}
+    for partition, offset in offsets:
+        if partition in by_partition:
+            where = f"partition={partition} group={state.name} topic={topic}"
+            text = f"ERROR: duplicate_partition {where}"
+            raise StoreError("duplicate_partition", text, group=state.name)
+        _check_offset(state, topic, current, partition, offset)
+        by_partition[partition] = offset
+    for partition in by_partition:
+        _check_partition(state, partition)
+    return by_partition
 
 
 def _check_topic(state: GroupState, topic: str) -> None:

@@ -8,7 +8,9 @@ and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75, 82 and 112.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import wraps
+from types import CoroutineType
 from typing import Any, Final
 
 from cursus import layout
@@ -20,7 +22,15 @@ from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.server.commands.consume import MAX_PATTERN, parse_wait_seconds
 from cursus.server.context.request import Call
-from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, ok, refuse
+from cursus.server.context.responses import (
+    AfterDisk,
+    Outcome,
+    RefusalError,
+    Response,
+    TwoFrames,
+    ok,
+    refuse,
+)
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import (
@@ -59,6 +69,28 @@ class _RefuseIfFenced:
 
 #: All requests share this object, because it has no state.
 _REFUSE_IF_FENCED: Final = _RefuseIfFenced()
+
+
+def after_growth(handler: Callable[[Call], Outcome]) -> Callable[[Call], Outcome]:
+    """Let a command wait while its group grows, because the storage would refuse it."""
+
+    async def wait_and_handle(call: Call) -> Response | TwoFrames | AfterDisk:
+        await _wait_for_growth(call)
+        outcome = handler(call)
+        return await outcome if isinstance(outcome, CoroutineType) else outcome
+
+    @wraps(handler)
+    def handle(call: Call) -> Outcome:
+        if call.get("group") in call.services.storage.lifecycle.group_steps.growing:
+            return wait_and_handle(call)
+        return handler(call)
+
+    return handle
+
+
+async def _wait_for_growth(call: Call) -> None:
+    while growth := call.services.storage.lifecycle.group_steps.growing.get(call.get("group")):
+        await growth.wait()
 
 
 def resolve_group_topic(call: Call, group: GroupState | None, topic: str) -> str:
@@ -175,6 +207,7 @@ def list_groups(call: Call) -> bytes:
     return ok(count=len(names), groups=",".join(names))
 
 
+@after_growth
 def status(call: Call) -> bytes:
     """Return a group with its members, as JSON."""
     group_name, group = _look_up_group(call)
@@ -210,6 +243,7 @@ def _members_document(members: Members) -> list[Any]:
 # -- members -------------------------------------------------------------------------------
 
 
+@after_growth
 def join(call: Call) -> Outcome:
     """Add a member to a group. Register the group if it does not exist."""
     topic = call.require("topic")
@@ -255,7 +289,9 @@ def _resume_membership(
 async def _join_new_group(
     call: Call, topic: str, group: str, member: str, handover: HandoverRequest | None
 ) -> bytes:
-    return _add_member(call, await _register_on_topic(call, topic, group), member, handover)
+    state = await _register_on_topic(call, topic, group)
+    await _wait_for_growth(call)
+    return _add_member(call, state, member, handover)
 
 
 def _add_member(
@@ -386,6 +422,7 @@ async def _fetch_after_commits(
     return ok(offset=group.offsets.get(topic, {}).get(partition, 0))
 
 
+@after_growth
 def commit(call: Call) -> Outcome:
     """Commit the next offset to read from one partition."""
     topic = call.require("topic")
@@ -414,6 +451,7 @@ def commit(call: Call) -> Outcome:
     return _commit_offsets(call, group_name, topic, {partition: offset}, b"OK")
 
 
+@after_growth
 def batch_commit(call: Call) -> Outcome:
     """Commit offsets of several partitions of a topic, all or none."""
     topic = call.require("topic")

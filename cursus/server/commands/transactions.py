@@ -16,7 +16,7 @@ from cursus.broker.coordinator.group_membership import FencedError
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata.journal import Transaction
-from cursus.server.commands.groups import get_offsets_text, resolve_group_topic
+from cursus.server.commands.groups import after_growth, get_offsets_text, resolve_group_topic
 from cursus.server.commands.publish import ANY_PARTITION, choose_partition, parse_partition
 from cursus.server.context.request import Call
 from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, Response, ok, refuse
@@ -156,6 +156,7 @@ def publish(call: Call) -> Outcome:
     return _respond_when_durable(call, txn_id, response)
 
 
+@after_growth
 def send_offsets(call: Call) -> Outcome:
     """Add offsets of a group member to an open transaction."""
     services = call.services

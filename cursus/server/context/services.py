@@ -65,6 +65,7 @@ class Services:
         )
         # Operations on topics ask this callback how many members a group has.
         storage.lifecycle.group_steps.count_members = self.members.count
+        storage.lifecycle.group_steps.on_growth = self.members.assign_added_partitions
         #: Round-robin counters by topic name. They select the partition for the next record.
         self.partition_counters: Counter[str] = Counter()
         #: Round-robin counters by pattern, partition and group. They select the topic that a

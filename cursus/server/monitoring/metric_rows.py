@@ -204,7 +204,7 @@ def _add_group_rows(
     name = _escape_label(group.name)
     topic = _escape_label(group.topic)
     member_count = len(members.by_id)
-    assigned_partitions = members.partitions if member_count else 0
+    assigned_partitions = group.partition_count if member_count else 0
     unread_partitions = 0
     for definition in map(definitions.get, subscribed):
         if definition is not None and definition.partitions > group.partition_count:

@@ -67,7 +67,7 @@ def test_a_group_that_is_registered_again_has_no_members():
 
 @pytest.mark.parametrize(("now", "epoch", "expired"), [(10, 3, 0), (11, 3, 1), (11, 5, 0)])
 def test_a_member_of_the_current_epoch_expires_after_its_session(now, epoch, expired):
-    groups = {"billing": replace(BILLING, epoch=epoch)}
+    groups = {"billing": BILLING if epoch == BILLING.epoch else replace(BILLING, epoch=epoch)}
     times = [0]
     membership = Membership(groups, lambda: times[-1], lambda: 0, Random(1), session_ns=10)
     membership.join(BILLING, "first")

@@ -99,19 +99,12 @@ def test_a_group_is_registered_once(scene: Scene, size: int) -> None:
     assert (record["epoch"], record["topic"], record["partition_count"]) == (1, "orders", size + 1)
 
 
-def test_a_group_keeps_its_topic_and_its_partitions(scene: Scene, size: int) -> None:
-    last = scene.join(size)[-1]
+def test_a_group_keeps_its_topic(scene: Scene, size: int) -> None:
+    scene.join(size)
     scene.ask("CREATE", topic="prices")
-    scene.ask("CREATE", topic="orders", partitions=size + 2)
-    for topic, reason in (
-        ("prices", "topic mismatch (existing: orders, requested: prices)"),
-        ("orders", f"partition count mismatch (existing: {size + 1}, requested: {size + 2})"),
-    ):
-        refusal = scene.refusal("REGISTER_GROUP", topic=topic, group="billing")
-        assert (refusal.code, refusal.fields["reason"]) == ("register_group_failed", reason)
-    assert scene.refusal("COMMIT_OFFSET", **last, partition=size + 1, offset=1).code == "NOT_OWNER"
-    default = scene.status("default-group")
-    assert (default["topic_name"], default["partition_count"]) == ("orders", size + 1)
+    refusal = scene.refusal("REGISTER_GROUP", topic="prices", group="billing")
+    reason = "topic mismatch (existing: orders, requested: prices)"
+    assert (refusal.code, refusal.fields["reason"]) == ("register_group_failed", reason)
 
 
 def test_only_a_registration_or_a_first_join_creates_a_group(scene: Scene) -> None:

@@ -406,7 +406,7 @@ class BlockingStorage:
 
     @writing
     def register_group(self, group: str, topic: str, partition_count: int) -> bool:
-        """Register a group. Return False if an identical group already exists."""
+        """Register or grow a group. Return False if it exists, and nothing has changed."""
         return self._loop.run(self.inner.lifecycle.register_group(group, topic, partition_count))
 
     @writing

@@ -1,4 +1,4 @@
-"""Lifecycle steps: create, grow, truncate and delete topics; register and delete groups.
+"""Lifecycle steps: create, grow, truncate and delete topics; register, grow and delete groups.
 
 The server and the blocking engine call :class:`Lifecycle`, which runs each of these changes as one
 *step*. Steps run one at a time. Before its first ``await``, a step marks every topic and group that
@@ -11,11 +11,12 @@ Topics are *declared* in one file, the manifest. Groups are records in the inter
 in capitals is the point of no return. Before it, the operation can be refused. After it, the
 operation must be completed::
 
-    create, grow   empty logs -> MANIFEST -> usable
+    create, grow   empty logs -> MANIFEST -> usable -> its groups grow
     delete         MANIFEST -> waiting writes completed, logs closed -> directory removed
                    -> tombstones of its groups
     truncate       intent -> MANIFEST -> logs closed -> empty logs -> tombstones -> marker
     register       REGISTRATION -> usable -> more partitions of the internal topic if necessary
+    grow group     waiting commits completed -> REGISTRATION -> usable
     delete group   TOMBSTONE
 
 The *intent* is a file that lets a startup continue an interrupted truncation. The last action
@@ -30,7 +31,7 @@ Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sectio
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
 from functools import partial
@@ -115,6 +116,7 @@ class Lifecycle:
         self._topics.declare(new := change.definition)
         for text in (*describe_changes(old, new), *describe_settings(old, new, fields)):
             log.warning("%s", text)
+        await self.group_steps.grow(self._groups.find_groups_using(name))
         return change
 
     async def alter_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
@@ -129,6 +131,7 @@ class Lifecycle:
         self._topics.refuse_if_marked(name)
         change = await self._steps.run_file_job(partial(self.manifest.alter, name, fields))
         self._topics.declare(change.definition)
+        await self.group_steps.grow(self._groups.find_groups_using(name))
         return change
 
     def _require_unreferenced(self, topic: str) -> None:
@@ -286,17 +289,21 @@ class Lifecycle:
     # -- groups ----------------------------------------------------------------------------
 
     async def register_group(
-        self, group: str, topic: str, partition_count: int | None = None
+        self, group: str, topic: str, partition_count: int | None = None, *, at_latest: bool = False
     ) -> bool:
-        """Register a group. Return False if an identical group already exists.
+        """Register or grow a group. Return False if it exists, and nothing has changed.
 
         Without ``partition_count``, the topic must exist after all earlier steps, and the group
-        gets all of its partitions.
+        gets all of its partitions. With ``at_latest``, a new group begins at their ends.
         """
         group, topic = enum_text(group), enum_text(topic)
         return await self._steps.run(
-            partial(self.group_steps.register, group, topic, partition_count)
+            partial(self.group_steps.register, group, topic, partition_count, at_latest)
         )
+
+    async def grow_groups(self, groups: Iterable[str]) -> None:
+        """Give these groups the partitions of their topics that they lack. Failures are logged."""
+        await self._steps.run(partial(self.group_steps.grow, list(groups)))
 
     async def delete_group(self, group: str, active_members: int = 0) -> bool:
         """Delete a group. Return False if it does not exist.

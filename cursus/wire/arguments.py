@@ -53,6 +53,9 @@ HOLDING_FIELD: Final = "holding"
 REJOIN_FIELD: Final = "rejoin"
 EXPIRED_FIELD: Final = "expired"
 MAX_HANDOVER_MS: Final = 2**31 - 1
+#: With ``start=latest``, a join that creates its group lets it begin at the ends of the partitions.
+#: The response repeats the field. Upstream Cursus ignores it.
+START_FIELD: Final = "start"
 _NO_PARTITIONS: Final = "none"
 
 _MESSAGE: Final = "message="

@@ -145,7 +145,7 @@ _ENTRIES: Final = (
         groups.join,
         "Join a group, or join it again.",
         _GROUP,
-        "topic group member [generation] [handover_ms] [holding]",
+        "topic group member [generation] [handover_ms] [holding] [start]",
     ),
     Entry(
         Command.SYNC_GROUP,

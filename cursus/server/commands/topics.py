@@ -166,8 +166,6 @@ async def create(call: Call) -> bytes:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
             await lifecycle.register_group(DEFAULT_GROUP, name)
-    elif change.opened:  # the added partitions
-        call.services.group_warnings.report_added_partitions(name, change.definition.partitions)
     definition = change.definition
     min_replicas = definition.policy.min_in_sync_replicas
     return ok(

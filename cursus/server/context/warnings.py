@@ -120,18 +120,3 @@ class GroupWarnings:
             return None
         _log_start, _high_watermark, log_end = topics.offsets((topic, partition))
         return log_end
-
-    def report_added_partitions(self, topic: str, partitions: int) -> None:
-        """Warn about the groups that do not get the new partitions of a topic."""
-        groups = self._storage.groups
-        # ``find_groups_matching`` gives the groups that may have offsets for the topic.
-        states = (groups.get(name) for name in sorted(groups.find_groups_matching(topic)))
-        names = [state.name for state in states if state and state.partition_count < partitions]
-        if names:
-            log.warning(
-                "topic %s now has %d partitions, but a group keeps its number of partitions, so "
-                "these groups do not read the new ones: %s",
-                topic,
-                partitions,
-                safe_text(", ".join(names), 500),
-            )

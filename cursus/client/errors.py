@@ -103,8 +103,8 @@ class Unavailable(NotAccepted):
 
     @property
     def passing(self) -> bool:
-        """Another attempt can succeed."""
-        return True
+        """Another attempt can succeed soon. A full disk is for the application to wait out."""
+        return not is_group_out_of_space(self.code, self.fields)
 
 
 class Conflict(NotAccepted):
@@ -198,6 +198,8 @@ _BY_CLASS: Final[Mapping[ErrorClass, type[NotAccepted]]] = {
 _LOGIN_CODES: Final = frozenset(
     {"authentication_required", "authentication_failed", "invalid_auth"}
 )
+#: The codes of a commit and of a registration that the broker has not written.
+_GROUP_WRITE_CODES: Final = frozenset({"coordinator_error", "register_group_failed"})
 _MAX_QUOTED_CHARS: Final = 100
 _SECRET_FIELDS: Final = frozenset({"token", "auth_token", "message", "payload"})
 
@@ -213,6 +215,8 @@ def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
         kind = OutcomeUnknown
     elif INVALID_FIELD in reply.fields:  # the protocol has only the code of a failure for this
         kind = InvalidRequest
+    elif is_group_out_of_space(reply.code, reply.fields):  # and for this
+        kind = Unavailable
     fields = {name: value for name, value in reply.fields.items() if name not in _SECRET_FIELDS}
     text = describe_refusal(reply.code, fields, reply.message)
     return kind(text, code=reply.code, fields=fields, host=host)
@@ -232,6 +236,11 @@ def is_low_disk_refusal(error: CursusError) -> bool:
     """Has the broker refused a write for lack of disk space, before it accepted anything?"""
     is_undecided = error.fields.get("state", "open") == "open"
     return is_undecided and LOW_DISK_SPACE.fullmatch(error.fields.get("reason", "")) is not None
+
+
+def is_group_out_of_space(code: str, fields: Mapping[str, str]) -> bool:
+    """Has the broker refused a commit or the registration of a group for lack of disk space?"""
+    return code in _GROUP_WRITE_CODES and bool(LOW_DISK_SPACE.search(fields.get("reason", "")))
 
 
 def encoding_error(error: WireError) -> InvalidRequest:

@@ -5,6 +5,9 @@ most once a second. It subtracts the writes that the reading does not include: t
 waiting for the disk, and those that it has permitted since then. A refused write uses no offset,
 and a later write can succeed.
 
+The records of consumer groups may use the reserve, except for a last part. Groups read on during a
+shortage, and would get all those records again if they could not commit.
+
 Source: docs/spec/segments.md, section 16; docs/spec/broker.md, section 9.2.
 """
 
@@ -21,6 +24,9 @@ _SECOND_NS: Final = 1_000_000_000
 #: If a write of this size in bytes still fits, the disk is not reported as full, even though a
 #: larger write was refused.
 _TYPICAL_WRITE_BYTES: Final = 1 << 20
+#: The part of the reserve that groups leave free too. A write that finds the disk full would stop
+#: its log until a restart, and files grow by whole blocks, which the guard does not count.
+_KEPT_FROM_GROUPS_BYTES: Final = 1 << 20
 
 
 class FreeSpaceGuard:
@@ -57,13 +63,13 @@ class FreeSpaceGuard:
         #: The size of the largest write refused during a shortage, which ends when it would fit.
         self._largest_refused = 0
 
-    def grant(self, required: int) -> None:
+    def grant(self, required: int, *, for_groups: bool) -> None:
         """Permit a write of ``required`` bytes. Raises :class:`WriteRefusedError`.
 
         Call :meth:`finish_write` when the write has ended.
         """
         if not self.may_use_reserve:
-            self.require(required)
+            self.require(required, for_groups=for_groups)
         self._available_bytes -= required
         self._unwritten_bytes += required
 
@@ -71,8 +77,11 @@ class FreeSpaceGuard:
         """Record that permitted writes of ``size`` bytes are on disk, or have failed."""
         self._unwritten_bytes -= size
 
-    def require(self, required: int) -> None:
-        """Raise :class:`WriteRefusedError` if a write of ``required`` bytes is not permitted."""
+    def require(self, required: int, *, for_groups: bool) -> None:
+        """Raise :class:`WriteRefusedError` if a write of ``required`` bytes is not permitted.
+
+        ``for_groups`` means that the write is a commit, a registration or a tombstone of a group.
+        """
         if not self._enabled:
             return
         try:
@@ -83,12 +92,14 @@ class FreeSpaceGuard:
             self.refusals += 1
             text = self._report_unreadable(error)
             raise WriteRefusedError("insufficient_disk_space", text, path=self._log_dir) from error
-        if required > self._available_bytes:
+        free = self._available_bytes + self._reserve_bytes
+        minimum = self._reserve_bytes
+        if for_groups:
+            minimum = min(minimum, _KEPT_FROM_GROUPS_BYTES)
+        if free - required < minimum:
             self.refusals += 1
             self._largest_refused = max(self._largest_refused, required)
             self._log_shortage()
-            free = self._available_bytes + self._reserve_bytes
-            minimum = self._reserve_bytes
             left = max(free - required, 0)
             raise WriteRefusedError(
                 "insufficient_disk_space",

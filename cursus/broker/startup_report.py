@@ -20,6 +20,7 @@ from cursus.console.display import safe_text
 from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changed_records import CHANGED_ADVICE, RECORD_CHANGED
 from cursus.replay.losses import find_signs_of_loss, is_unsynced_tail, select_faults
 from cursus.replay.openings import Opening, Write
@@ -32,6 +33,7 @@ from cursus.replay.verdict_text import (
     headline,
 )
 from cursus.replay.written_files import describe_links, format_separate_command
+from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 
 _logger = logging.getLogger(__name__)
 
@@ -134,6 +136,35 @@ def report_check(plan: Plan, seconds: float) -> None:
         format_quantity(records, "record"),
         seconds,
         headline(verdict, losses)[0].lower(),
+    )
+
+
+def report_retention(settings: LogSettings, definitions: Iterable[TopicDefinition]) -> None:
+    """Log one line about which records are kept. ``settings`` are those of the broker."""
+    limits = []
+    if settings.log_retention_hours > 0:
+        unit = "hour" if settings.log_retention_hours == 1 else "hours"
+        limits.append(f"for {settings.log_retention_hours:,.10g} {unit}")
+    if settings.log_retention_bytes > 0:
+        limits.append(f"until their partition exceeds {settings.log_retention_bytes:,} bytes")
+
+    def is_exception(topic: TopicDefinition) -> bool:
+        policy = topic.policy
+        if topic.event_sourcing:
+            return bool(limits)
+        has_own_retention = bool(policy.retention_hours or policy.retention_bytes)
+        return has_own_retention or COMPACT in topic_settings(settings, topic).policies
+
+    names = sorted(
+        it.name for it in definitions if it.name != layout.INTERNAL_TOPIC and is_exception(it)
+    )
+    _logger.info(
+        "records are kept %s, unless their topic %s (such topics now: %s)",
+        " or ".join(limits) or "for ever",
+        "has its own retention, is compacted or stores events"
+        if limits
+        else "has its own retention or is compacted",
+        format_names(names) if names else "none",
     )
 
 

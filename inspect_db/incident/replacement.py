@@ -26,6 +26,7 @@ from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
+from cursus.settings.table import DEFAULTS
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.steps import PlannedStep
@@ -241,12 +242,14 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
         if topic in backup_topics and own_topics[topic].policy != backup_topics[topic].policy
     ]:
         return f"it has other settings for {format_names(changed)}"
+    # This is about the broker that will start, so an unset limit has its default.
+    settings = {"log_retention_hours": DEFAULTS.log_retention_hours, **context.settings}
     expiring = set()
     for key, partition in backup.plan.partitions.items():
         topic, _ = key
         if partition.log.record_count:
             expiry = find_expiry(
-                backup, key, backup_topics.get(topic), context.settings, start=None, size=0
+                backup, key, backup_topics.get(topic), settings, start=None, size=0
             )
             if expiry.unexpired_from > partition.log.log_start:
                 expiring.add(topic)

@@ -557,8 +557,8 @@ def build_recovery_steps(
     if topics_without_settings:
         notes.append(
             f"The settings of {format_names(topics_without_settings)} are unknown. "
-            "The default settings give everyone access, and let retention delete old records, "
-            "even if a topic was compacted."
+            "The default settings give everyone access. If the broker has a retention, it deletes "
+            "their old records, even if a topic was compacted."
         )
     if topics_without_settings or lost_compaction:
         notes.append(

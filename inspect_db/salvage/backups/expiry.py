@@ -23,6 +23,7 @@ from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
+from cursus.settings.logs import ASSUMED_RETENTION_HOURS
 from cursus.settings.table import DEFAULTS
 from inspect_db.salvage.backups.copies import Backup
 
@@ -33,7 +34,7 @@ class Expiry(NamedTuple):
     """Which offsets have expired. The files cannot decide those between the two bounds.
 
     The flags tell the caller when it may report a missing log start as a loss. They are true only
-    if the retention limits are known, and not assumed from defaults.
+    if the retention limits are known from the topic or from a configuration file.
     """
 
     expired_below: int
@@ -45,7 +46,7 @@ class Expiry(NamedTuple):
 class _RetentionLimits(NamedTuple):
     """The strictest limits since the backup was made. 0 means none.
 
-    They are not ``known`` if they rest on the defaults, because the broker may have had others.
+    They are not ``known`` without the broker's settings, because it may have had any limits.
     """
 
     hours: int
@@ -127,7 +128,7 @@ def _find_limits(
         return None
     policies = [it.policy for it in (earlier, now) if "delete" in it.policy.cleanup_policy]
     broker_settings = settings or {}
-    hours = broker_settings.get("log_retention_hours", DEFAULTS.log_retention_hours)
+    hours = broker_settings.get("log_retention_hours", ASSUMED_RETENTION_HOURS)
     size = broker_settings.get("log_retention_bytes", DEFAULTS.log_retention_bytes)
     is_set_by_topic = all(item.retention_hours and item.retention_bytes for item in policies)
     return _RetentionLimits(

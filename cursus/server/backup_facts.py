@@ -33,18 +33,22 @@ Bases = list[tuple[int, ...]]
 BasesByTopic = dict[tuple[str, int], Bases]
 
 
+def read_limits(storage: Storage) -> Limits:
+    """Return the limits that this broker applies."""
+    settings = storage.settings
+    return Limits(
+        settings.log.log_retention_hours,
+        settings.log.log_retention_bytes,
+        settings.startup.transactional_id_expiration_ms,
+    )
+
+
 class FactRecorder:
     """Create it on the event loop, before the broker accepts clients."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        settings = storage.settings
-        limits = Limits(
-            settings.log.log_retention_hours,
-            settings.log.log_retention_bytes,
-            settings.startup.transactional_id_expiration_ms,
-        )
-        self._runs = _record_run(storage.log_dir, Run(uuid.uuid4().hex, limits))
+        self._runs = _record_run(storage.log_dir, Run(uuid.uuid4().hex, read_limits(storage)))
         definitions = storage.topics.definitions.values()
         self._bases_at_start = {(it.name, it.revision): self._read_bases(it) for it in definitions}
         states = storage.transactions.journal.states.values()

@@ -14,6 +14,7 @@ from cursus.backup.series.request import Request
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.live_copy import find_copy_in_series
 from cursus.formats.recovery.series_names import Grade, Member, format_time
+from cursus.settings.table import ConfigError
 
 
 def advise_on_space(folder: Path) -> Iterator[str]:
@@ -73,13 +74,20 @@ class Adviser:
             return None
         return checks.count_restorable(self.settings, self.folder.locate(members))
 
+    def _are_settings_in_file(self) -> bool:
+        """Does the configuration file alone give the settings that the checks have used?"""
+        with suppress(ConfigError):  # the file may have become invalid since
+            request = self.request
+            return request.has_complete_config_file() and request.load_settings() == self.settings
+        return False
+
     def _format_commands(
         self, sources: Sequence[Path], live_copy: Path | None = None
     ) -> report.Commands:
         """Format the verdicts to run, for backups that have these paths by then."""
         log_dir, config = self.request.log_dir, self.request.config_file
-        # The inspector ignores variables, and a repair shell does not have the broker's.
-        if self.settings and not self.request.has_complete_config_file():
+        # The inspector reads only a file. It ignores variables, and does not ask the broker.
+        if self.settings and not self._are_settings_in_file():
             config = str(self.folder.write_settings(self.settings))
         names = {item.name for item in self.references}
         references = [path for path in sources if path.name in names] or sources[:1]

@@ -2,21 +2,38 @@
 
 If records expire in the morning and the retention is raised at noon, the night's settings cannot
 explain why they are gone. So a comparison assumes the strictest limits since its backup was made.
+
+A running broker reports its limits. For a stopped one, only the command's settings have them.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from cursus.backup import channel
+from cursus.settings.logs import ASSUMED_RETENTION_HOURS
 from cursus.settings.table import DEFAULTS
 
-#: The values of the settings in ``_KEYS``. Only a positive one is a limit.
+#: The values of the settings in ``_ASSUMED``. Only a positive one is a limit.
 Limits = dict[str, int]
-_KEYS: Final = ("log_retention_hours", "log_retention_bytes")
+_ASSUMED: Final = frozendict(
+    log_retention_hours=ASSUMED_RETENTION_HOURS, log_retention_bytes=DEFAULTS.log_retention_bytes
+)
 
 
 def select_limits(settings: Mapping[str, Any]) -> Limits:
-    """Return the retention limits of a broker with these settings."""
-    return {key: settings.get(key, getattr(DEFAULTS, key)) for key in _KEYS}
+    """Return the retention limits that a comparison with these settings applies."""
+    return {key: settings.get(key, assumed) for key, assumed in _ASSUMED.items()}
+
+
+def find_corrections(settings: Mapping[str, Any], reported: channel.Limits | None) -> Limits:
+    """Return the limits in which a running broker differs from these settings."""
+    if reported is None:
+        return {}
+    actual = {
+        "log_retention_hours": int(reported.retention_hours),
+        "log_retention_bytes": reported.retention_bytes,
+    }
+    return dict(actual.items() - select_limits(settings).items())
 
 
 def find_stricter_limits(settings: Mapping[str, Any], earlier: Iterable[Limits]) -> Limits:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import uvicorn
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from cursus.server.network.listener import Listener
@@ -45,6 +45,17 @@ class _Connection(H11Protocol):
         self._on_open = on_open
         self._on_close = on_close
         self._waiting_since = self.loop.time()
+        self.app = self._respond
+
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_if_connected(message: Message) -> None:
+            # uvicorn learns of a failed write only in the next turn of the event loop. Until then
+            # it writes on, and asyncio logs a warning for each piece of the response.
+            if self.transport.is_closing():
+                await asyncio.sleep(0)
+            await send(message)
+
+        await self.config.loaded_app(scope, receive, send_if_connected)
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)

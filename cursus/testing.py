@@ -15,7 +15,7 @@ from typing import Final, Self
 from cursus.host.process_limit import describe_start_error
 from cursus.host.processes import describe_exit
 from cursus.server.child_launcher import PrivateChild, encode_start_request
-from cursus.settings.load import load_without_corrections
+from cursus.settings.load import load_arguments
 from cursus.settings.table import Config, ConfigError
 
 __all__ = ["Broker", "BrokerFailure"]
@@ -163,7 +163,7 @@ def _check_settings(settings: Mapping[str, object]) -> Config:
         if key in settings:
             raise BrokerFailure(f"{key} cannot be set: a test's broker has its own")
     try:
-        return load_without_corrections(settings)
+        return load_arguments(settings)
     except ConfigError as error:
         raise BrokerFailure(str(error)) from None
 

@@ -15,6 +15,7 @@ from cursus.backup.trees import ReplaceError
 from cursus.cli.output import print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
+from cursus.replay.startup_config import STARTUP_KEYS
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import ConfigError
 from cursus.storage.disk.locks import StorageLockedError
@@ -117,8 +118,13 @@ def _build_request(
     """Take the paths that the user has left out from the configuration file."""
     settings: dict[str, Any] = {}
     if config is not None:
+        uses = [*STARTUP_KEYS, "storage_min_free_bytes", "storage_min_free_percent"]
+        if log_dir is None:
+            uses.append("log_dir")
+        if not sources:
+            uses.append("backup_series_dir")
         try:
-            loaded = load_to_predict(config)
+            loaded = load_to_predict(config, uses=uses)
         except ConfigError as error:
             _fail(str(error))
         for warning in loaded.warnings:

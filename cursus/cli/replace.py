@@ -15,8 +15,9 @@ from cursus.cli.output import discard_stdout, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.identity import is_inside
+from cursus.replay.startup_config import STARTUP_KEYS
 from cursus.settings.load import load_to_predict
-from cursus.settings.table import Config, ConfigError
+from cursus.settings.table import RETENTION_KEYS, Config, ConfigError
 
 _FAILED: Final = 1
 
@@ -114,7 +115,7 @@ def replace(
 
 def _load_config(file: str) -> Config:
     try:
-        loaded = load_to_predict(file)
+        loaded = load_to_predict(file, uses=(*STARTUP_KEYS, *RETENTION_KEYS))
     except ConfigError as error:
         raise ReplaceError(str(error)) from None
     for warning in loaded.warnings:

@@ -115,11 +115,12 @@ def serve(file: str | None, **options: str | None) -> None:
 
     By default, only this machine can reach the broker.
 
-    The configuration file overrides options, and environment variables override the file. Options
-    for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.
+    Environment variables override the configuration file, and an option must not contradict
+    either. Options for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.
     """
-    if (log_dir := options["log_dir"]) is not None and not log_dir.strip():
-        raise click.UsageError("the path after --log-dir is empty; is a variable not set?")
+    for option, path in (("--log-dir", options["log_dir"]), ("--config", file)):
+        if path is not None and not path.strip():
+            raise click.UsageError(f"the path after {option} is empty; is a variable not set?")
     logs.set_up("info")
     arguments = {
         key: _convert_to_setting_unit(key, text)

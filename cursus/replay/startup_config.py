@@ -20,6 +20,7 @@ _KEYS: Final = {
     "max_partitions": "max_partitions",
     "index_bytes": "log_index_size_bytes",
 }
+STARTUP_KEYS: Final = tuple(_KEYS.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,7 @@ class StartupConfig:
         values: dict[str, int] = {}
         for name, key in _KEYS.items():
             value = settings.get(key, settings.get(SETTINGS[key].json_key))
-            # Ignore a value that the broker would replace as invalid.
+            # Ignore a value that the broker would refuse.
             if type(value) is int and correct_setting(key, value) == value:
                 values[name] = value
         return cls(**values)

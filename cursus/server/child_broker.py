@@ -43,7 +43,7 @@ from cursus.server.monitoring.readiness import describe_refusal
 from cursus.server.network import listener
 from cursus.server.network.tls import Certificate
 from cursus.server.process import CONFIGURATION_LINE, SOURCE_LINE, FatalError, Process
-from cursus.settings.load import LoadedConfig, load_without_corrections
+from cursus.settings.load import LoadedConfig, load_arguments
 from cursus.settings.table import Config, ConfigError, User
 from cursus.storage.disk import log_once
 
@@ -105,7 +105,7 @@ def serve_test() -> None:
     end_with_parent(request["parent"], grace=0.1)
     client_port, health_port, metrics_port = request["ports"]
     config = replace(
-        load_without_corrections(request["settings"]),
+        load_arguments(request["settings"]),
         log_dir=request["log_dir"],
         broker_port=client_port,
         health_check_port=health_port,

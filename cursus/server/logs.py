@@ -85,13 +85,6 @@ def _load_traceback_modules() -> None:
         traceback.format_exception(error)
 
 
-def warn_at_any_level(log: logging.Logger, text: str) -> None:
-    """Log a warning even if the log level hides warnings, and wait until it is written."""
-    log.handle(log.makeRecord(log.name, logging.WARNING, "", 0, text, (), None))
-    for handler in logging.getLogger().handlers:
-        handler.flush()
-
-
 class LogThrottle:
     """Limits log lines that clients can trigger to one in ``seconds`` for each subject."""
 

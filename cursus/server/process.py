@@ -156,8 +156,6 @@ class Process:
                 log.log(level, SOURCE_LINE, key, source)
         for warning in self._loaded.warnings:
             log.warning("%s", warning)
-        for warning in self._loaded.overridden_options:
-            logs.warn_at_any_level(log, warning)
 
     def _warn_about_directory_access(self) -> None:
         log_dir = self.config.log_dir
@@ -285,7 +283,7 @@ class Process:
         text = f"start {_SERVER_NAMES[key]}: {port}: {error.strerror or error}"
         if error.errno == errno.EADDRINUSE:
             source = self._loaded.sources.get(key, "default")
-            # An option would lose to these sources.
+            # An option must not contradict these sources.
             is_fixed = source.startswith(("file", "variable"))
             remedy = (
                 f"change {key} in the {source}"

@@ -7,7 +7,7 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
-from cursus.settings.table import DEFAULTS, EVERY_INTERFACE
+from cursus.settings.table import EVERY_INTERFACE
 
 
 def is_loopback(host: str) -> bool:
@@ -26,12 +26,6 @@ def find_implied_switches(values: Mapping[str, Any]) -> dict[str, str]:
         ("use_tls", "tls_cert_path"),
     )
     return {switch: key for switch, key in causes if values.get(key) and switch not in values}
-
-
-def is_open_by_accident(values: Mapping[str, Any]) -> bool:
-    """Could other machines connect without a login, although no setting asks for that?"""
-    has_decided = "enable_sasl" in values or values.get("sasl_users")
-    return not has_decided and not is_loopback(values.get("host", DEFAULTS.host))
 
 
 def opens_access(key: str, old: Any, new: Any) -> bool:

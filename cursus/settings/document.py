@@ -36,7 +36,7 @@ class Node:
     """A value in a document.
 
     ``is_null`` marks an empty value, ``null`` and ``~``. ``is_anchored`` marks a value that a
-    YAML alias refers to.
+    YAML alias refers to, at the place of its anchor.
     """
 
     value: str | list[Node] | dict[str, Node]
@@ -214,6 +214,9 @@ def _find_aliased_nodes(root: yaml.Node) -> set[yaml.Node]:
 
 
 def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
+    # An anchor comes before its aliases, which are the same node.
+    is_anchored = node in aliased
+    aliased.discard(node)
     if isinstance(node, yaml.ScalarNode):
         if node.tag not in _TEXT_TAGS:
             raise ConfigError(
@@ -224,11 +227,11 @@ def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
             node.value,
             quoted=bool(node.style),
             is_null=node.tag == _TAG + "null",
-            is_anchored=node in aliased,
+            is_anchored=is_anchored,
         )
     if isinstance(node, yaml.SequenceNode):
         return Node(
-            [_convert_yaml_node(item, aliased) for item in node.value], is_anchored=node in aliased
+            [_convert_yaml_node(item, aliased) for item in node.value], is_anchored=is_anchored
         )
     merged: dict[str, Node] = {}
     own_fields = []
@@ -249,4 +252,4 @@ def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
             raise ConfigError(f"{_format_position(key)}: remove the byte order mark")
         else:
             own_fields.append((key.value, child))
-    return Node(merged | _unique_fields(own_fields), is_anchored=node in aliased)
+    return Node(merged | _unique_fields(own_fields), is_anchored=is_anchored)

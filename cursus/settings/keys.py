@@ -1,4 +1,4 @@
-"""Map the keys of a configuration file to settings, for ``load``.
+"""Map the keys of a configuration file to settings, for ``sources``.
 
 Only the letters and digits of a key count, together with those of the sections around it. So
 ``log_dir``, ``log.dir``, ``logDir`` and ``dir`` below ``log:`` are one setting.
@@ -7,16 +7,27 @@ Source: docs/spec/broker.md, section 6.2; docs/spec/README.md, decision 88.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus.console.display import safe_text
+from cursus.settings import lookalikes
 from cursus.settings.document import Node
-from cursus.settings.table import ALIASES, SAFETY_SETTINGS, SETTINGS, WITHOUT_EFFECT, ConfigError
+from cursus.settings.table import ALIASES, SETTINGS, WITHOUT_EFFECT, ConfigError
 
 #: The key that asks for cluster mode. It is no setting, because it can only be false.
 CLUSTER_MODE_KEY: Final = "enabled_distribution"
+#: Stands for each key of upstream Cursus that this broker accepts but ignores.
+NO_EFFECT: Final = "without effect"
+
+
+class Entry(NamedTuple):
+    """A value in a file, with its name there, and its canonical key or ``None`` if unknown."""
+
+    name: str
+    key: str | None
+    node: Node
 
 
 def _normalize(name: str) -> str:
@@ -34,72 +45,68 @@ def _list_spellings() -> Iterator[tuple[str, str]]:
     for name in ("enable_distribution", "distribution.enabled", "distribution.enable"):
         yield name, CLUSTER_MODE_KEY
     yield from ALIASES.items()
+    for name in WITHOUT_EFFECT - {CLUSTER_MODE_KEY}:
+        yield name, NO_EFFECT
 
 
 _CANONICAL_KEYS: Final = {_normalize(name): key for name, key in _list_spellings()}
-_IGNORED: Final = frozenset(map(_normalize, WITHOUT_EFFECT))
 #: Beginnings of the keys that only a cluster uses.
 _CLUSTER_PREFIXES: Final = re.compile(r"raft|internal|distribution(?!enable|mode|$)")
-#: Words that suggest that an unknown key was meant to protect data or restrict access.
-_SAFETY_WORDS: Final = re.compile(
-    r"\b(retention|cleanup policy|sasl|m?tls|ssl|auth|authentication|distribut\w+|cluster mode"
-    r"|cluster enabled?|enabled? cluster|bind|listen|listeners)\b"
-)
 
 
-def find_settings(
-    fields: Mapping[str, Node], warnings: list[str], section: str = "", in_anchor: bool = False
-) -> Iterator[tuple[str, str, Node]]:
-    """Yield each setting as its name in the file, its canonical key and its value.
+def find_entries(
+    fields: Mapping[str, Node], section: str = "", in_anchor: bool = False
+) -> Iterator[Entry]:
+    """Yield the entries of a file, also those inside sections.
 
     For example, ``broker: {logDir: /data}`` yields ``("broker.logDir", "log_dir", node)``. The
     section ``broker`` is optional. ``section`` is the prefix of the keys in a recursive call.
 
-    An unknown key adds a text to ``warnings``, or raises :class:`ConfigError` if it would be
-    dangerous to ignore. The exception is a key inside a YAML anchor (``in_anchor``): such a block
-    is a template, which takes effect only where an alias refers to it.
+    An unknown key inside a YAML anchor (``in_anchor``) is left out. Such a block is a template,
+    which takes effect only where an alias refers to it.
     """
     for raw_key, node in fields.items():
         name = safe_text(section + raw_key, 120)
         normalized = _normalize(section + raw_key)
         unprefixed = normalized.removeprefix("broker")
-        key = _CANONICAL_KEYS.get(normalized) or _CANONICAL_KEYS.get(unprefixed)
-        if key is not None:
-            yield name, key, node
+        is_template = in_anchor or node.is_anchored
+        if key := _CANONICAL_KEYS.get(normalized) or _CANONICAL_KEYS.get(unprefixed):
+            yield Entry(name, key, node)
         elif isinstance(node.value, dict):
-            yield from find_settings(
-                node.value, warnings, f"{section}{raw_key}.", in_anchor or node.is_anchored
-            )
-        elif unprefixed in _IGNORED or _CLUSTER_PREFIXES.match(unprefixed):
-            warnings.append(f"{name} has no effect in this broker")
+            yield from find_entries(node.value, f"{section}{raw_key}.", is_template)
+        elif _CLUSTER_PREFIXES.match(unprefixed):
+            yield Entry(name, NO_EFFECT, node)
         elif not unprefixed:
             # The key ``broker`` alone must be a section or empty. This call raises otherwise.
             node.as_mapping(f"{name}: settings by name")
-        elif not (in_anchor or node.is_anchored):  # an anchor takes effect where its alias is
-            if node.value and not node.is_null:
-                _refuse_if_safety_related(name, unprefixed)
-            elif ":" in raw_key or "=" in raw_key:
-                raise ConfigError("a key has no value; write 'name: value', with a space")
-            warnings.append(f"{name} is not a setting")
+        elif not is_template:
+            yield Entry(name, None, node)
 
 
-def refuse_misplaced(fields: Mapping[str, Node]) -> None:
-    """Refuse a setting of the broker that is indented so far that it is part of a list entry."""
-    for raw_key in fields:
-        if key := _CANONICAL_KEYS.get(_normalize(raw_key)):
-            raise ConfigError(f"{key} is a setting of the broker; indent it less")
+def find_intended(name: str) -> str | None:
+    """Return the key that an unknown name was probably meant to be."""
+    if key := _CANONICAL_KEYS.get(_normalize(f"broker.{name}")):
+        return key
+    # With the prefix, a word as common as "listeners" can only be meant for the broker.
+    if key := lookalikes.find_by_other_name(f"broker.{name}"):
+        return key
+    candidates = [spelling for spelling, key in _CANONICAL_KEYS.items() if key != NO_EFFECT]
+    normalized = _normalize(name)
+    without_section = _normalize(name.partition(".")[2])
+    for form in (normalized, normalized.removeprefix("broker"), without_section):
+        if similar := get_close_matches(form, candidates, n=1, cutoff=0.8):
+            return _CANONICAL_KEYS[similar[0]]
+    return None
 
 
-def _refuse_if_safety_related(name: str, normalized: str) -> None:
-    """Reject an unknown key that looks like a setting for retention or security."""
-    # Split the name into words, at punctuation and at the capitals of camelCase.
-    words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
-    similar = [
-        _CANONICAL_KEYS[match]
-        for match in get_close_matches(normalized, _CANONICAL_KEYS, n=1, cutoff=0.8)
-    ]
-    if _SAFETY_WORDS.search(words) or set(similar) & {*SAFETY_SETTINGS, CLUSTER_MODE_KEY}:
-        advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
-        raise ConfigError(
-            f"{name} is not a setting, and ignoring it could delete data or open access; {advice}"
-        )
+def refuse_unknown_fields(fields: Mapping[str, Node], known: Sequence[str]) -> None:
+    """Refuse a field that an entry of a list does not have."""
+    for name, node in fields.items():
+        if name in known:
+            continue
+        if _normalize(name) in _CANONICAL_KEYS:
+            raise ConfigError(f"{name} is a setting of the broker; indent it less")
+        if node.is_null:
+            # In {token: ab,cd}, YAML ends the token at the comma, so the name must stay secret.
+            raise ConfigError("a key has no value; quote a value that contains a comma")
+        raise ConfigError(f"{safe_text(name, 120)} is not one of {', '.join(known)}")

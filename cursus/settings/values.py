@@ -1,11 +1,9 @@
 """Parse the text of an option, variable or file entry into the value of a setting.
 
-``load`` calls :func:`from_text` and :func:`from_node`. Every function raises :class:`ConfigError`
-for invalid input.
+``sources`` calls :func:`from_text` and :func:`from_node`. Every function raises
+:class:`ConfigError` for invalid input.
 
 A :class:`Node` is a value from a YAML or JSON file that still has its original text.
-``SAFETY_SETTINGS`` has the settings that protect data or restrict access, with advice for an
-invalid value.
 
 Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
 """
@@ -21,10 +19,10 @@ from cursus.formats.arguments import to_flag
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.units import DURATIONS, parse_amount
 from cursus.settings.document import NULL, Node
-from cursus.settings.keys import refuse_misplaced
+from cursus.settings.keys import refuse_unknown_fields
 from cursus.settings.table import (
+    HOURS_ADVICE,
     LOG_LEVELS,
-    SAFETY_SETTINGS,
     ConfigError,
     Setting,
     StaticGroup,
@@ -54,6 +52,8 @@ def from_text(setting: Setting, text: str) -> Any:
         return tuple(_parse_user_text(part) for part in text.split(",") if part.strip())
     if setting.key == "log_level":
         return _parse_log_level(text)
+    if setting.key == "log_format":
+        return text.lower()
     if setting.key == "log_cleanup_policy":
         return parse_cleanup_policy(text)
     if setting.key == "log_retention_hours":
@@ -70,18 +70,15 @@ def from_text(setting: Setting, text: str) -> Any:
 
 
 def from_node(setting: Setting, node: Node) -> Any:
-    """Parse a value in a file. Return ``None`` if the file leaves the setting unset."""
+    """Parse a value in a file."""
     if setting.key == "sasl_users":
         return tuple(
             _parse_user_node(number, item) for number, item in enumerate(node.as_list(), 1)
         )
     if setting.key == "static_consumer_groups":
         return tuple(_parse_static_group(item) for item in node.as_list())
-    if node.is_null:
-        # Often a template whose variable was not set.
-        if setting.key in SAFETY_SETTINGS or setting.key in {"log_dir", "log_level"}:
-            raise ConfigError("the value is missing; give one, or remove the key")
-        return None
+    if node.is_null and setting.default != "":  # often a template whose variable was not set
+        raise ConfigError("the value is missing; give one, or remove the key")
     if setting.key == "log_cleanup_policy" and isinstance(node.value, list):
         return parse_cleanup_policy(",".join(item.text() for item in node.value))
     text = node.text()
@@ -137,8 +134,7 @@ def _parse_hours(text: str) -> int:
     try:
         return _parse_integer(text if hours is None else str(hours))
     except ConfigError:
-        advice = SAFETY_SETTINGS["log_retention_hours"]
-        raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {advice}") from None
+        raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {HOURS_ADVICE}") from None
 
 
 def _parse_host(text: str) -> str:
@@ -176,17 +172,14 @@ def _parse_user_text(text: str) -> User:
 
 def _parse_user_node(number: int, node: Node) -> User:
     with error_context(f"entry {number}"):
-        fields = dict(node.as_mapping("principal, token and permissions"))
-        refuse_misplaced(fields)
+        fields = node.as_mapping("principal, token and permissions")
+        refuse_unknown_fields(fields, ("principal", "token", "permissions"))
         with error_context("principal"):
-            principal = check_name(fields.pop("principal", NULL).text())
+            principal = check_name(fields.get("principal", NULL).text())
         with error_context("token"):
-            token = check_name(fields.pop("token", NULL).text())
+            token = check_name(fields.get("token", NULL).text())
         with error_context("permissions"):
-            permissions = [item.text() for item in fields.pop("permissions", NULL).as_list()]
-        if any(other.is_null for other in fields.values()):
-            # In {token: ab,cd}, YAML ends the token at the comma.
-            raise ConfigError("a key has no value; quote a token that contains a comma")
+            permissions = [item.text() for item in fields.get("permissions", NULL).as_list()]
         return _build_user(principal, token, permissions)
 
 
@@ -209,7 +202,8 @@ def _build_user(principal: str, token: str, permissions: Sequence[str]) -> User:
 
 def _parse_static_group(node: Node) -> StaticGroup:
     fields = node.as_mapping("name, topics and topic_partitions")
-    refuse_misplaced(fields)
+    # Upstream's consumer_count has no effect.
+    refuse_unknown_fields(fields, ("name", "topics", "topic_partitions", "consumer_count"))
     with error_context("name"):
         group = check_name(fields.get("name", NULL).raw_text())
     with error_context("topics"):

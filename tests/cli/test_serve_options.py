@@ -39,11 +39,12 @@ def test_another_option_is_not_a_value(cursus, started, rest):
     assert "Option '--log-dir' requires an argument, but " in result.err
 
 
-@pytest.mark.parametrize("line", ["--log-dir ''", "--log-dir=", "--log-dir ' '"])
-def test_an_empty_log_directory_is_rejected(cursus, started, line):
-    result = cursus("serve", *shlex.split(line))
+@pytest.mark.parametrize("option", ["--log-dir", "--config"])
+@pytest.mark.parametrize("value", [" ''", "=", " ' '"])
+def test_an_empty_path_is_rejected(cursus, started, option, value):
+    result = cursus("serve", *shlex.split(option + value))
     assert (result.status, started) == (2, [])
-    assert "the path after --log-dir is empty; is a variable not set?" in result.err
+    assert f"the path after {option} is empty; is a variable not set?" in result.err
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,7 @@ def test_an_empty_log_directory_is_rejected(cursus, started, line):
         ("--log-dir=--port --port 1", {"log_dir": "--port", "broker_port": 1}),
         ("--log-dir -", {"log_dir": "-"}),
         ("--config -a.yaml", {"log_dir": "from-file"}),
-        ("--config '' --host '' --tls-cert=", {"host": "", "tls_cert_path": ""}),
+        ("--host '' --enable-sasl=no --tls-cert=", {"host": "", "tls_cert_path": ""}),
         ("--enable-idempotence", {"enable_idempotence": True}),
         ("--enable-idempotence --port 1", {"enable_idempotence": True, "broker_port": 1}),
         ("--exporter false", {"enable_exporter": False}),

@@ -62,7 +62,7 @@ class Served:
 def served(folder: Path, config: str = "log_segment_bytes: 1024", descriptors: int = 300):
     (folder / "cursus.yaml").write_text(config)
     ports = [free_port() for _ in range(3)]
-    words = "serve --host 127.0.0.1 --port {} --health-port {} --exporter-port {}".format(*ports)
+    words = "serve --port {} --health-port {} --exporter-port {}".format(*ports)
     words += " --log-format json --log-dir logs --config cursus.yaml"
     limited = ["sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "-"]
     command = [*limited, sys.executable, "-m", "cursus.cli.main", *words.split()]
@@ -294,7 +294,21 @@ def test_the_broker_warns_about_groups_that_miss_records(tmp_path: Path, caplog)
 
 def users(**tokens: str) -> str:
     entries = [{"principal": n, "token": t, "permissions": ["*"]} for n, t in tokens.items()]
-    return f"enable_sasl: true\nsasl_users: {json.dumps(entries)}\n"
+    return f"sasl_users: {json.dumps(entries)}\n"
+
+
+@pytest.mark.slow
+def test_a_hangup_turns_logins_on(tmp_path: Path) -> None:
+    with served(tmp_path, "log_level: info") as broker, Client(broker.port) as earlier:
+        earlier.ask("LIST")
+        broker.hang_up(users(ann="t"), "closed 1 connection without a login")
+        with pytest.raises((EOFError, ConnectionError)):
+            earlier.ask("LIST")
+        broker.hang_up("", "the old configuration stays in use")
+        with Client(broker.port) as later:
+            assert later.refusal("LIST").code == "authentication_required"
+            later.ask("AUTH", principal="ann", token="t")
+            later.ask("LIST")
 
 
 @pytest.mark.slow

@@ -17,6 +17,10 @@ _SPECIAL = {
     "log_cleanup_policy": ("compact", "delete,compact"),
     "sasl_users": ("a:t:group", "b:t:admin"),
     "log_format": ("json", "text"),
+    "host": ("10.0.0.1", "127.0.0.2"),
+    "monitoring_host": ("10.0.0.1", "127.0.0.2"),
+    "use_tls": ("false", "true"),
+    "enable_sasl": ("false", "true"),
     "log_index_size_bytes": ("2000000", "3000000"),
 }
 #: What other settings depend on: times, numbers of connections, files and users.
@@ -48,7 +52,7 @@ def load_value_and_source(key: str, **sources: Any) -> tuple[Any, str]:
 
 
 @pytest.mark.parametrize("setting", SIMPLE, ids=lambda setting: setting.key)
-def test_the_environment_beats_the_file_and_the_file_beats_options(
+def test_a_variable_beats_the_file_and_an_option_must_agree(
     setting: Setting, tmp_path: Path
 ) -> None:
     prerequisites = {key: text for key, text in PREREQUISITES.items() if key != setting.key}
@@ -59,7 +63,12 @@ def test_the_environment_beats_the_file_and_the_file_beats_options(
     assert from_file[1] == f"file {file}"
     option = {**prerequisites, setting.key: second}
     assert load_value_and_source(setting.key, options=option)[0] != from_file[0]
-    assert load_value_and_source(setting.key, options=option, file=str(file)) == from_file
+    with pytest.raises(ConfigError, match=f"^{setting.key}: the option .* but the file"):
+        load(option, file=str(file))
+    assert (
+        load_value_and_source(setting.key, options={**option, setting.key: first}, file=str(file))
+        == from_file
+    )
     if setting.variable:
         found = load_value_and_source(
             setting.key,
@@ -82,22 +91,32 @@ def test_a_json_file_has_names_of_its_own(setting: Setting, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("key", "text", "used"),
+    ("key", "text", "advice"),
     [
-        ("broker_port", "0", 9000),
-        ("log_dir", " ", "broker-logs"),
-        ("log_segment_bytes", "1000", 1 << 20),
-        ("log_segment_roll_ms", "-5", 0),
-        ("log_retention_bytes", "0", -1),
-        ("log_min_cleanable_dirty_ratio", "1.5", 0.5),
-        ("log_level", "loud", "info"),
-        ("min_insync_replicas", "-1", 1),
+        ("broker_port", "0", "from 1 to 65535"),
+        ("advertised_broker_port", "65536", "from 1 to 65535"),
+        ("monitoring_host", "", "write an address"),
+        ("log_dir", " ", "path of a directory"),
+        ("log_segment_bytes", "1000", "at least 1024"),
+        ("log_index_size_bytes", "65536", "at least 1048576"),
+        ("log_segment_roll_ms", "-5", "0 for none"),
+        ("log_min_cleanable_dirty_ratio", "1.5", "below 1"),
+        ("log_level", "loud", "debug, info, warn, error"),
+        ("producer_state_ttl_ms", "-1", "above 0"),
     ],
 )
-def test_unusable_values_are_corrected_and_named(key: str, text: str, used: Any) -> None:
-    loaded = load({key: text})
-    assert getattr(loaded.config, key) == used
-    assert any(warning.startswith(key) for warning in loaded.warnings)
+def test_an_unusable_value_is_refused_with_advice(key: str, text: str, advice: str) -> None:
+    with pytest.raises(ConfigError, match=f"is not allowed; .*{advice}"):
+        load({key: text})
+
+
+@pytest.mark.parametrize(
+    ("key", "meant"),
+    [("max_topics", 10_000), ("log_retention_bytes", -1), ("log_index_size_bytes", 10 << 20)],
+)
+def test_zero_selects_the_default_as_upstream(key: str, meant: int) -> None:
+    loaded = load({key: "0"})
+    assert (getattr(loaded.config, key), loaded.warnings) == (meant, ())
 
 
 def test_the_heartbeat_check_is_shorter_than_the_session() -> None:
@@ -135,15 +154,42 @@ def test_a_missing_file_is_refused() -> None:
         load(environment={"CONFIG_PATH": "/nowhere"})
 
 
-def test_unknown_keys_and_those_of_clusters_are_named(tmp_path: Path) -> None:
+def test_every_problem_is_reported_but_not_its_consequences(tmp_path: Path) -> None:
     file = tmp_path / "broker.yaml"
-    file.write_text("brokr_port: 1\nraft_port: 2\nlinger_ms: 5\n")
-    warnings = load(file=str(file)).warnings
-    assert [warning.split(": ")[1] for warning in warnings] == [
-        "brokr_port is not a setting",
-        "raft_port has no effect in this broker",
-        "linger_ms has no effect in this broker",
+    file.write_text(
+        "log.dirs: /data\ncolour: blue\nenable_sasl: true\nsasl_users: secret\nbroker: {port: 1}"
+    )
+    with pytest.raises(ConfigError) as raised:
+        load({"broker_port": "2"}, {"STORAGE_MIN_FREE_BYTES": "1G"}, str(file))
+    assert str(raised.value).replace(str(file), "F").split("\n- ") == [
+        "there are 5 problems:",
+        "F: log.dirs is not a setting; did you mean log_dir?",
+        "F: colour is not a setting; remove it, or look up the name in docs/broker-reference.md",
+        "F: sasl_users: a list is expected, such as [a, b]",
+        "variable STORAGE_MIN_FREE_BYTES: '1G' is not a number; write it without separators or a "
+        "unit",
+        "broker_port: the option --port says 2, but the file F says 1. Make them agree, or leave "
+        "out the option, or use a copy of the file without broker_port",
     ]
+
+
+def test_the_keys_of_upstream_are_accepted(tmp_path: Path) -> None:
+    ignored = {
+        "raft_port": 2,
+        "linger_ms": 5,
+        "enable_gzip": False,
+        "log_retention_time_enabled": True,
+        "transaction_marker_offsets": [{"group": "g", "topic": "t"}],
+    }
+    used = {
+        "broker_bind_address": "127.0.0.2",
+        "static_consumer_groups": [{"name": "g", "consumer_count": 2}],
+    }
+    file = tmp_path / "broker.yaml"
+    file.write_text(yaml.safe_dump(ignored | used, sort_keys=False))
+    loaded = load(file=str(file))
+    assert loaded.config.host == "127.0.0.2"
+    assert loaded.warnings == tuple(f"{file}: {k} has no effect in this broker" for k in ignored)
 
 
 def test_variables_without_effect_are_named() -> None:

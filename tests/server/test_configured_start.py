@@ -54,15 +54,15 @@ def start_broker(log_dir, file=None, work=None, **settings):
 
 #: For each key, values that a broker accepts and one that it rejects.
 VALUES = {
-    "max_topics": ([0, 2, 3, 4.0, None], "1"),
-    "max_partitions": ([-1, 6, 8, 20], 1.5),
+    "max_topics": ([0, 2, 3, 4.0], "1"),
+    "max_partitions": ([0, 6, 8, 20], -1),
     "max_partitions_per_topic": ([4, 5, 6], "three"),
-    "log_index_size_bytes": ([5, 2 << 20], True),
+    "log_index_size_bytes": ([0, 2 << 20], 5),
     "log_retention_hours": ([-1, "30d", 1], 0),
     "log_cleanup_policy": (["compact", "Delete, compact"], "compacted"),
     "enabled_distribution": ([False, "no"], True),
     "enable_sasl": (["off"], "maybe"),
-    "exporter_port": ([None], "x"),
+    "log_level": (["info"], "loud"),
     "tls": ([{"cert_path": None}], {"enable": "on", "cert_path": "none", "key_path": "none"}),
     "static_consumer_groups": (
         [[{"name": "g", "topics": [t, "t1"], "topic_partitions": {t: 2}}] for t in ("t0", "gone")],
@@ -106,7 +106,17 @@ def test_the_verdict_and_a_real_start_agree(tmp_path, seed, record_property):
         assert start_broker(log_dir, file) == predicted
 
 
-@pytest.mark.parametrize("text", ["a: 1\na: 2", 'max_topics: "1"', "enabled_distribution: true"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a: 1\na: 2",
+        'max_topics: "1"',
+        "enabled_distribution: true",
+        "log.dirs: a",
+        "host: 0.0.0.0",
+        "",
+    ],
+)
 def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
     (tmp_path / "c.yaml").write_text(text)
     with pytest.raises(Failure, match="a broker does not start with this configuration"):
@@ -147,7 +157,7 @@ def test_a_default_limit_counts(tmp_path):
     for number in range(1, 1025):
         (log_dir / "wide" / f"partition_{number}_segment_{0:020}.log").touch()
     file = tmp_path / "c.yaml"
-    file.touch()
+    file.write_text("{}")
     predicted = run_verdict(log_dir, "--config", file)
     assert predicted["verdict"] == start_broker(log_dir, file) == "refuses"
     assert "topic_capacity_exceeded" in {item["code"] for item in predicted["findings"]}

@@ -121,9 +121,9 @@ def test_only_the_given_settings_count(tmp_path: Path, monkeypatch: pytest.Monke
     [
         ({"max_topic": 1}, "max_topic is not a setting; did you mean max_topics?"),
         ({"max_topics": "many"}, "max_topics: 'many' is not a number"),
-        ({"max_topics": None}, "max_topics cannot be None"),
+        ({"max_topics": None}, "max_topics: the value is missing"),
         ({"max_topics": {1}}, "max_topics: give text, a path, a number"),
-        ({"log_segment_bytes": 10}, "log_segment_bytes cannot be 10"),
+        ({"log_segment_bytes": 10}, "log_segment_bytes: 10 is not allowed"),
         ({"enable_sasl": True}, "enable_sasl needs at least one user"),
         *(
             ({key: 1}, f"{key} cannot be set")

@@ -33,7 +33,7 @@ def load_text(tmp_path):
         ('{"log.retention.bytes": 9.007199254740993e15}', {"log_retention_bytes": 2**53 + 1}),
         ("max_topics: 010\nmax_partitions: 1_000", {"max_topics": 10, "max_partitions": 1000}),
         ("log_cleanup_policy: [Compact, delete]", {"log_cleanup_policy": "delete,compact"}),
-        ("tls_cert_path:\nmax_topics:\nenabled_distribution: off\n---\n", {}),
+        ("tls_cert_path:\nenabled_distribution: off\n---\n", {}),
         ("log_dir: 2026-01-01", {"log_dir": "2026-01-01"}),
         (
             "x: &x {log_retention_hours: 5, max_topics: 2}\ny: &y {max_topics: 3}\n"
@@ -82,9 +82,18 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(load_text, word):
         ("log_retention_hours: 1.000", "not a whole number"),
         ("log_retention_hours:", "log_retention_hours: the value is missing"),
         ("log_retention_check_interval_ms: -1", "set log_retention_hours to -1"),
-        ("log_retention_ms: -1", "is not a setting, and ignoring it"),
+        ("log_retention_ms: -1", "is not a setting; did you mean log_retention_hours"),
+        ("log.retention.minutes: 5", "did you mean log_retention_hours"),
+        ("port: 9000", "did you mean broker_port"),
+        ("listeners: PLAINTEXT://:9092", "did you mean host"),
+        ("max_topics:", "max_topics: the value is missing"),
+        ("x: &x /data\nlog_dirs: *x", "log_dirs is not a setting"),
+        ("x: &x {colour: blue}\nbroker: *x", "broker.colour is not a setting"),
+        ("static_consumer_groups: [{name: g, topic: a}]", "topic is not one of name, topics"),
+        (USER % "t" + "    permission: [admin]", "permission is not one of"),
+        ("tls: {token:s3cret}", "a key has no value"),
         ("enable_sals: true", "did you mean enable_sasl"),
-        ("cursus: {enable_sasl: true}", "cursus.enable_sasl is not a setting"),
+        ("cursus: {enable_sasl: true}", "cursus.enable_sasl is not .* mean enable_sasl"),
         ("broker:\n- enable_sasl: true", "broker: settings by name"),
         ("broker:\n  enable_sasl:true", "broker: settings by name"),
         ("use_tls: no\nbroker: {use_tls: yes}", "set twice"),
@@ -128,24 +137,17 @@ def test_a_guarding_variable_is_never_ignored(given):
     assert "s3cret" not in str(raised.value)
 
 
-def test_an_option_that_loses_is_named_with_every_source_in_its_way(tmp_path):
-    (file := tmp_path / "a.yaml").write_text("enable_sasl: no\nlog_dir: original")
-
-    def warnings(options, **variables):
-        return load(options, variables, str(file)).overridden_options
-
-    (warning,) = warnings({"enable_sasl": "true"})
-    assert "overrides the option --enable-sasl, so the broker uses false, not true" in warning
-    (warning,) = warnings({"log_dir": "copy"}, LOG_DIR="third")
-    assert "uses 'third', not 'copy'" in warning
-    assert warning.endswith(
-        f"copy of the file {file} without log_dir and unset the variable LOG_DIR"
-    )
-    (warning,) = warnings({"sasl_users": "a:s3cret:admin"}, SASL_USERS="b:s3cret:admin")
-    assert "s3cret" not in warning
-    assert warnings({"log_retention_hours": "0"}, LOG_RETENTION_HOURS="5")
-    assert not warnings({"log_dir": "./original/", "enable_sasl": "false", "max_topics": "5"})
-    assert not warnings({"log_dir": "copy"}, LOG_DIR="copy")
+def test_an_option_is_refused_with_every_source_that_it_contradicts(load_text):
+    text = "enable_sasl: no\nlog_dir: original"
+    with pytest.raises(ConfigError, match=r"--enable-sasl says true, but the file .* says false"):
+        load_text(text, {"enable_sasl": "true"})
+    with pytest.raises(ConfigError, match=r"'copy'.*LOG_DIR says 'third' and .* says 'original'"):
+        load_text(text, {"log_dir": "copy"}, LOG_DIR="third")
+    with pytest.raises(ConfigError, match="sasl_users: the option") as raised:
+        load_text(text, {"sasl_users": "a:s3cret:admin"}, SASL_USERS="b:s3cret:admin")
+    assert "s3cret" not in str(raised.value)
+    assert load_text(text, {"log_dir": "./original/", "enable_sasl": "false"})
+    assert load_text(text, {"log_dir": "copy"}, LOG_DIR="copy").config.log_dir == "copy"
 
 
 def test_a_reload_needs_no_working_directory(tmp_path, monkeypatch):
@@ -153,11 +155,14 @@ def test_a_reload_needs_no_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "run")
     (tmp_path / "run").rmdir()
     loaded = load({"log_dir": "../data"}, {"LOG_DIR": "../data"})
-    assert (loaded.config.log_dir, loaded.overridden_options) == ("../data", ())
+    assert loaded.config.log_dir == "../data"
 
 
-def test_an_empty_file_is_named(load_text):
-    assert load_text("").warnings[0].endswith("the file has no settings")
+@pytest.mark.parametrize("text", ["", "# The broker\n", "---\n", "broker:\n"])
+def test_a_file_without_settings_is_refused(load_text, text):
+    with pytest.raises(ConfigError, match="the file has no settings"):
+        load_text(text)
+    assert load_text("{}").explicit == {}
 
 
 def test_the_storage_gets_no_default_that_deletes(load_text):
@@ -179,7 +184,7 @@ def test_the_storage_gets_no_default_that_deletes(load_text):
     ],
 )
 def test_the_advertised_address(environment, address):
-    assert load(environment=environment).config.advertised_address == address
+    assert load({"enable_sasl": "false"}, environment).config.advertised_address == address
 
 
 def test_a_tilde_is_home_unless_data_is_stored_under_that_name(load_text, tmp_path, monkeypatch):

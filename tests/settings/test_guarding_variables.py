@@ -1,11 +1,9 @@
-"""A variable that clearly means a guard of data or access is never ignored."""
+"""A variable that clearly means a setting is never ignored."""
 
 import pytest
 
 from cursus.settings.load import load
 from cursus.settings.table import ConfigError
-
-LOGINS = {"ENABLE_SASL": "true", "SASL_USERS": "ann:t0ken:*"}
 
 
 @pytest.mark.parametrize(
@@ -23,6 +21,10 @@ LOGINS = {"ENABLE_SASL": "true", "SASL_USERS": "ann:t0ken:*"}
         ("BROKER_LOG_RETENTION_HOURS", "720", "LOG_RETENTION_HOURS"),
         ("RETENTION_BYTES", "-1", "LOG_RETENTION_BYTES"),
         ("CLEANUP_POLICY", "compact", "LOG_CLEANUP_POLICY"),
+        ("LOG_DIRS", "/data", "LOG_DIR"),
+        ("CURSUS_LOG_DIR", "/data", "LOG_DIR"),
+        ("CONSUMER_SESSION_TIMEOUT_MS", "1", "CONSUMER_SESSION_TIMEOUT"),
+        ("BROKER_BIND_ADDRESS", "127.0.0.1", "BROKER_HOST"),
         ("DISTRIBUTION_ENABLED", "true", "no cluster mode"),
     ],
 )
@@ -31,23 +33,16 @@ def test_it_is_refused_with_the_right_name(name, value, meant):
         load(environment={name: value})
 
 
-@pytest.mark.parametrize(
-    "environment",
-    [
-        {"ENABLE_TLS": "false"},
-        {"SASL_ENABLED": "true", **LOGINS},
-        {"LOG_RETENTION_MS": "-1", "LOG_RETENTION_HOURS": "-1"},
-        {"CLEANUP_POLICY": "delete"},
-        {"RETENTION_SERVICE_HOST": "10.0.0.1"},
-        {"LOG_RETENTION_PORT": "tcp://10.0.0.1:80"},
-        {"RETENTION_DAYS": "7"},
-    ],
-)
-def test_it_gets_a_warning_if_it_is_harmless_or_vague(environment):
-    name = next(iter(environment))
-    assert load(environment=environment).warnings == (f"{name} has no effect in this broker",)
-
-
 def test_variables_of_other_programs_are_left_alone():
-    names = "CURSUS_TLS SSL_CERT_FILE AUTH_SERVICE_PORT KAFKA_LOG_RETENTION_MS REDIS_TLS_ENABLED"
-    assert load(environment=dict.fromkeys(names.split(), "1")).warnings == ()
+    names = """
+        CURSUS_TLS CURSUS_BROKER SSL_CERT_FILE AUTH_SERVICE_PORT KAFKA_LOG_RETENTION_HOURS HOST
+        REDIS_TLS_ENABLED RETENTION_DAYS LOG_LEVEL LOGNAME BROKER_SERVICE_HOST MONITORING_PORT
+    """
+    loaded = load(environment=dict.fromkeys(names.split(), "1"))
+    assert (loaded.explicit, loaded.warnings) == ({}, ())
+
+
+def test_the_links_of_kubernetes_services_are_left_alone():
+    names = ("BROKER_PORT", "CURSUS_BROKER_PORT", "EXPORTER_PORT", "LOG_RETENTION_PORT")
+    loaded = load(environment=dict.fromkeys(names, "tcp://10.0.0.1:80"))
+    assert (loaded.explicit, loaded.warnings) == ({}, ())

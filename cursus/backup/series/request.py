@@ -7,12 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cursus.console.shell import quote
-from cursus.settings.load import load
-from cursus.settings.table import SETTINGS, ConfigError
+from cursus.replay.startup_config import STARTUP_KEYS
+from cursus.settings.load import LoadedConfig, load_to_predict
+from cursus.settings.table import RETENTION_KEYS, SETTINGS, ConfigError
 
 #: No check needs these settings, and the users have secret tokens.
 _OMITTED_KEYS: Final = ("sasl_users", "static_consumer_groups", "backup_series_dir")
-_IGNORED_VARIABLES: Final = {SETTINGS[key].variable for key in ("sasl_users", "log_dir")}
+#: A mistake in one of these settings leaves a backup unchecked. Any other only gets a warning.
+_USED_KEYS: Final = (*STARTUP_KEYS, *RETENTION_KEYS)
+#: The image sets these with variables, and they change no verdict.
+_ACCESS_KEYS: Final = ("host", "monitoring_host", "enable_sasl")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,22 +41,23 @@ class Request:
 
     def load_settings(self) -> dict[str, Any]:
         """Return the settings that the file and the variables set. Raises ``ConfigError``."""
-        return self._load(self._variables) | {"log_dir": self.log_dir}
+        return _select_settings(self._load()) | {"log_dir": self.log_dir}
 
     def list_warnings(self) -> tuple[str, ...]:
-        """Return what a broker would log about these settings, or nothing if they are invalid."""
+        """Return the warnings about these settings, or nothing if a backup cannot be checked."""
         with suppress(ConfigError):
-            return load(
-                environment=self._variables, file=self.config_file, needs_users=False
-            ).warnings
+            return self._load().warnings
         return ()
 
     def has_complete_config_file(self) -> bool:
-        """Does the configuration file alone give the same settings?"""
+        """Does a verdict accept the configuration file, and get the same settings from it alone?"""
         try:
-            return self._load({}) == self.load_settings()
+            from_file = _select_settings(load_to_predict(self.config_file, strict=True))
+            in_use = self.load_settings()
         except ConfigError:
             return False
+        keys = (from_file.keys() | in_use.keys()).difference(_ACCESS_KEYS)
+        return all(from_file.get(key) == in_use.get(key) for key in keys)
 
     def format_new_series_command(self) -> str:
         """Return the command that begins a new series in this folder."""
@@ -60,13 +65,16 @@ class Request:
         paths = f"--log-dir {quote(self.log_dir)} --series {quote(self.folder)}"
         return f"cursus backup {paths}{config} --new-series"
 
-    @property
-    def _variables(self) -> dict[str, str]:
-        return {name: it for name, it in self.environment.items() if name not in _IGNORED_VARIABLES}
+    def _load(self) -> LoadedConfig:
+        variables = dict(self.environment)
+        variables.pop(SETTINGS["log_dir"].variable, None)
+        return load_to_predict(self.config_file, variables, uses=_USED_KEYS)
 
-    def _load(self, variables: Mapping[str, str]) -> dict[str, Any]:
-        loaded = load(environment=variables, file=self.config_file, needs_users=False)
-        settings = {key: it for key, it in loaded.explicit.items() if key not in _OMITTED_KEYS}
-        if "log_dir" in settings:
-            settings["log_dir"] = os.path.normpath(settings["log_dir"])
-        return settings
+
+def _select_settings(loaded: LoadedConfig) -> dict[str, Any]:
+    settings = {key: it for key, it in loaded.explicit.items() if key not in _OMITTED_KEYS}
+    if loaded.problems:  # the verdicts that a run prints must accept these settings
+        settings = {key: it for key, it in settings.items() if key in _USED_KEYS}
+    if "log_dir" in settings:
+        settings["log_dir"] = os.path.normpath(settings["log_dir"])
+    return settings

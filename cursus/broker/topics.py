@@ -7,17 +7,23 @@ for it are refused.
 
 A ``Key`` is (topic, partition number). The manifest is the file that declares all topics. A
 partition's ``Visibility`` tracks its transactions, and its ``events`` are the versioned records of
-event sourcing.
+event sourcing. The events with one key (an *aggregate*) have one partition, their *home*:
+:func:`partition_of` finds it, and :func:`require_home` keeps their events out of all others.
 
 Source: docs/spec/manifest.md, section 5.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from types import MappingProxyType
+from typing import NoReturn
 
 from cursus.broker.arguments import read_partition
+from cursus.broker.partition.event_versions import EventBatch
 from cursus.broker.partition.partition import Key, Partition
 from cursus.broker.partition.visibility import Visibility
+from cursus.console.display import safe_text
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.timestamps import MonotonicClock
@@ -120,6 +126,7 @@ class Topics:
             visibility=self._visibility.pop(key, Visibility(TransactionIndex(*key))),
             monotonic_clock=self._monotonic_clock,
             on_dirty=self._mark_dirty,
+            require_home=partial(require_home, self),
             startup_events=self._events.pop(key, None),
             segment_ends=self._segment_ends.pop(key, NO_ENDS),
         )
@@ -298,15 +305,61 @@ def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     """
     count = topics.definition(topic).partitions
     hash_partition = topics.partition(topic, fnv1a64(key) % count)
-    if hash_partition.events.gap_error is not None:
-        raise hash_partition.events.gap_error.with_traceback(None)
-    if not hash_partition.events.is_ready or hash_partition.events.has_events_for(key):
-        return hash_partition
-    for number in range(count):
-        _, _, next_offset = topics.offsets((topic, number))
-        if next_offset:  # otherwise the partition has never had a record
-            other = topics.partition(topic, number)
-            events = other.events
-            if events.gap_error is None and (not events.is_ready or events.has_events_for(key)):
-                return other
+    for partition in chain([hash_partition], _iter_filled_partitions(topics, topic)):
+        events = partition.events
+        if events.gap_error is not None:
+            if partition is hash_partition or events.has_events_for(key):
+                raise events.gap_error.with_traceback(None)
+        elif not events.is_ready or events.has_events_for(key):
+            return partition
     return hash_partition
+
+
+def require_home(topics: Topics, target: Partition, batch: EventBatch, may_block: bool) -> None:
+    """Refuse a batch if :func:`partition_of` would lead readers of an event to another partition.
+
+    A new aggregate can begin in any partition. In stored data, a key can have events in several.
+    Readers then get those of the hash's partition, or else those of the lowest. A copy of such
+    data is exempt. Unless this ``may_block``, it raises ``NotReadyError`` instead of reading a log.
+    """
+    topic, number = target.key
+    count = topics.definition(topic).partitions
+    if count == 1:
+        return
+    keys = {key for key, _, _ in batch.events}
+    known_keys = target.events.select_known(keys, may_block=may_block)
+    new_keys = keys - known_keys
+    # The known keys whose hash selects another partition, with that partition.
+    displaced = {key: it for key in known_keys if (it := fnv1a64(key) % count) != number}
+    if not (new_keys or displaced) or batch.is_copy:
+        return
+    for other in _iter_filled_partitions(topics, topic):
+        _, other_number = other.key
+        if other_number < number:
+            contested = new_keys.union(displaced)
+        else:
+            contested = new_keys.union(key for key, it in displaced.items() if it == other_number)
+        if other is target or not contested:
+            continue
+        if misplaced := other.events.select_known(contested, may_block=may_block):
+            key, version, _ = next(event for event in batch.events if event[0] in misplaced)
+            _refuse_misplaced_event(other, key, version)
+
+
+def _refuse_misplaced_event(home: Partition, key: bytes, version: int) -> NoReturn:
+    """Raise the error that the event would get in its ``home``, or else name that partition."""
+    if home.events.gap_error is not None:
+        raise home.events.gap_error.with_traceback(None)
+    home.events.require_next_version(key, version)
+    topic, number = home.key
+    name = safe_text(key.decode("utf-8", "surrogateescape"))
+    text = f'the aggregate "{name}" is in partition {number}, so send its events there'
+    raise StoreError("aggregate_in_other_partition", text, path=topic, partition=number)
+
+
+def _iter_filled_partitions(topics: Topics, topic: str) -> Iterator[Partition]:
+    """Yield the partitions of a topic that have ever had a record, in ascending order."""
+    for number in range(topics.definition(topic).partitions):
+        _, _, next_offset = topics.offsets((topic, number))
+        if next_offset:
+            yield topics.partition(topic, number)

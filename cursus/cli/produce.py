@@ -41,8 +41,10 @@ lazy from cursus.client import (
     Producer,
     RecordsLost,
 )
+lazy from cursus.client.producer.producer import change_producer_id
 lazy from cursus.console.display import safe_text
 lazy from cursus.formats.record import MAX_RECORD_BYTES
+lazy from cursus.formats.recovery.event_order import COPY_PRODUCER_PREFIX
 lazy from cursus.formats.recovery.jsonl import from_json_data, read
 lazy from cursus.restore import RestoreError, Salvage
 
@@ -85,19 +87,19 @@ def _parse_lines(
             if separator:
                 line_key, matched, rest = value.partition(separator)
                 if matched:
-                    yield rest, line_key, None, None, None
+                    yield rest, line_key, None, None, None, None
                     continue
                 if key is None:
                     print_message(
                         "warning: a line has no key separator; such lines are sent without a key"
                     )
                     key = b""  # so that the warning is printed only once
-            yield value, key or b"", None, None, None
+            yield value, key or b"", None, None, None, None
 
 
 def _parse_whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[InputRecord]:
     for file in files:
-        yield source.read_all(file, MAX_RECORD_BYTES), key or b"", None, None, None
+        yield source.read_all(file, MAX_RECORD_BYTES), key or b"", None, None, None, None
 
 
 def _parse_json_lines(
@@ -117,7 +119,8 @@ def _parse_json_lines(
                     from_json_data(line.metadata),
                 )
             record_key = from_json_data(line.key) if key is None else key
-            yield from_json_data(line.value), record_key, line.topic, line.partition, extras
+            value = from_json_data(line.value)
+            yield value, record_key, line.topic, line.partition, extras, line.offset
 
 
 @click.command(cls=Command)
@@ -188,9 +191,9 @@ def produce(
 
     With --jsonl, the command stops before an event if its aggregate has a different event with that
     version. This check can take one request for each aggregate. If the topic's ACL does not let you
-    read, the command only warns. If two lines of the input have the same version, the command warns
-    and sends both, and the aggregate keeps the first event. You can therefore copy a topic in which
-    two writers have appended the same version.
+    read, the broker rejects the event's whole batch instead. The exception is a copy of a log that
+    already has two events with one version: if a line has an offset, and repeats the version of an
+    earlier line, the command warns and sends it. As in the original, the aggregate keeps the first.
 
     The exit code is 1 if an event's version was taken or the broker rejected records, 3 if the
     outcome of some records is unknown, and 128 plus the signal number after a signal. In these
@@ -417,25 +420,26 @@ class RecordSender:
         if self._event_checker is None:
             self._event_checker = EventChecker(self._client, self._renumbering)
         first_line = self._sent_count + len(self._empty_lines) + 1
-        for part in await self._event_checker.split(list(routed), first_line):
-            checked, conflict = await self._event_checker.prepare(part, first_line)
-            await self._put(checked)
+        runs, conflict = await self._event_checker.prepare(routed, first_line)
+        for is_exempt, lines in runs:
+            if is_exempt:
+                await self._producer.flush()
+                change_producer_id(self._producer, COPY_PRODUCER_PREFIX)
+            await self._put(lines)
             await self._producer.flush()
-            await self._event_checker.confirm()
-            if conflict is not None:
-                raise conflict
-            if self._failed:
-                return
-            first_line += len(part)
+            if is_exempt:
+                change_producer_id(self._producer, prefix="")
+        if conflict is not None:
+            raise conflict
 
     def _route(self, item: InputRecord | None) -> InputRecord | None:
         """Apply the topic and the partition of the command line."""
         if item is None:
             return None
-        value, key, topic, partition, extras = item
+        value, key, topic, partition, extras, offset = item
         if self._partition is not None or self._by_key:
             partition = self._partition
-        return value, key, self._topic or topic, partition, extras
+        return value, key, self._topic or topic, partition, extras, offset
 
     async def _put(self, items: Iterable[InputRecord | None]) -> None:
         put, unconfirmed = self._producer.put, self._unconfirmed
@@ -446,7 +450,7 @@ class RecordSender:
             if item is None:
                 self._empty_lines.append(self._sent_count)
                 continue
-            value, key, topic, partition, extras = item
+            value, key, topic, partition, extras, _ = item
             if not topic:
                 line = self._line_number_after(self._sent_count)
                 raise LineRefusedError(f"line {line} has no topic; pass one on the command line")

@@ -1,23 +1,24 @@
 """Check the versions of the events that ``cursus produce --jsonl`` sends, and renumber them.
 
-A broker stores a published event whose version is *taken*, but does not add it to its aggregate
-(``cursus.broker.partition.event_versions``). So the command compares each such event with the
-stored one before it sends it. The input is checked in *chunks*, and need not fit into memory.
+A broker refuses a whole batch if a different event has *taken* one of its versions
+(``cursus.broker.partition.event_versions``). To stop exactly before that line, the command first
+compares its events with the stored ones, as far as it can read them. The input is checked in
+*chunks*, and need not fit into memory.
 
-A copy of a log also has the events that lost a race there. Each follows the line that took its
-version, so it conflicts with the input itself, and not with what the broker had. It is sent, and
-the aggregate ignores it, as in the original.
+A copy of an older log can have events that their aggregate ignores: those that lost a race, and
+those in a second partition. They conflict with the input itself, and not with what the broker had.
+Their lines are *exempt*: they are sent under the producer ID of a copy, which the broker lets pass.
+Only a line with an offset comes from a log, so no other line is exempt.
 
 A read for each aggregate would be slow. While the log grows only by the command's own records, the
-versions that it has seen remain valid, and an empty topic needs no reads at all. If the log has
-grown by more, another writer may have won a race, so the chunk is compared again after it was sent.
+versions that it has seen remain valid, and an empty topic needs no reads at all.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -50,6 +51,8 @@ _CANNOT_READ: Final = (PermissionDenied, InvalidRequest, BrokerFailed)
 _Place = tuple[bytes, int]
 #: The records of a chunk, by line number.
 type _Lines = dict[int, InputRecord | None]
+#: Whether consecutive lines are exempt, and their records. ``None`` is a line that is left out.
+type _Run = tuple[bool, list[InputRecord | None]]
 
 
 class _Event(NamedTuple):
@@ -57,6 +60,8 @@ class _Event(NamedTuple):
     key: bytes
     version: int
     content: EventContent
+    partition: int | None
+    is_copied: bool
 
 
 class _SavedAggregate(NamedTuple):
@@ -75,12 +80,19 @@ class _Topic:
         #: The last versions. If ``_has_all_keys``, any other aggregate has no events.
         self.versions: dict[bytes, int] = {}
         self._has_all_keys = True
-        self._has_warned = False
+        #: Why stored events could not be compared, if that has happened.
+        self.read_failure: str | None = None
         #: The last run of consecutive versions that the input has had for each aggregate.
         self._input_versions: dict[bytes, range] = {}
+        self._first_input_partitions: dict[bytes, int | None] = {}
+        #: The aggregates whose lines go to more than one partition.
+        self.split_keys: set[bytes] = set()
 
-    def note_input(self, key: bytes, version: int) -> bool:
-        """Remember the version of a line, and return whether an earlier line had it."""
+    def note_input(self, event: _Event) -> bool:
+        """Remember the version and partition of a line. Did an earlier line have this version?"""
+        key, version = event.key, event.version
+        if self._first_input_partitions.setdefault(key, event.partition) != event.partition:
+            self.split_keys.add(key)
         run = self._input_versions.get(key)
         if run is None or version > run.stop:
             self._input_versions[key] = range(version, version + 1)
@@ -88,21 +100,23 @@ class _Topic:
             self._input_versions[key] = range(run.start, version + 1)
         return run is not None and version in run
 
-    async def has_other_records(self) -> bool:
-        """Has another writer added records since the last call? If so, forget the versions."""
-        end = sum(item.latest for item in await self._client.offsets(self.name))
-        if end == self.expected_end:
-            return False
-        self.expected_end, self.versions, self._has_all_keys = end, {}, False
-        return True
+    async def refresh(self) -> None:
+        """Forget the versions if another writer has added records since the last call."""
+        try:
+            end = sum(item.latest for item in await self._client.offsets(self.name))
+        except _CANNOT_READ as error:  # then ask for no aggregate either
+            self.read_failure, self.versions, self._has_all_keys = str(error), {}, True
+            return
+        if end != self.expected_end:
+            self.expected_end, self.versions, self._has_all_keys = end, {}, False
 
     async def read_stored(self, events: Iterable[_Event]) -> dict[_Place, EventContent]:
         """Return the stored events that have the versions of these."""
         wanted: dict[bytes, set[int]] = defaultdict(set)
-        for _, key, version, _ in events:
-            last = self.versions.get(key, 0 if self._has_all_keys else None)
-            if version <= (_MAX_VERSION if last is None else last):
-                wanted[key].add(version)
+        for event in events:
+            last = self.versions.get(event.key, 0 if self._has_all_keys else None)
+            if event.version <= (_MAX_VERSION if last is None else last):
+                wanted[event.key].add(event.version)
         stored: dict[_Place, EventContent] = {}
         unread = iter(wanted.items())
 
@@ -111,7 +125,7 @@ class _Topic:
                 try:
                     await self._read_aggregate(key, versions, stored)
                 except _CANNOT_READ as error:
-                    self._warn_once(str(error))
+                    self.read_failure = str(error)
 
         readers = (read_next_aggregates() for _ in range(_CONCURRENT_READS))
         for error in filter(None, await asyncio.gather(*readers, return_exceptions=True)):
@@ -127,14 +141,9 @@ class _Topic:
             self.versions[key] = page.version
             stored.update(((key, it.aggregate_version), content_of(it)) for it in page.events)
             if first <= page.version and (key, first) not in stored:
-                self._warn_once(f"the broker no longer has version {first} of {_name(key)}")
+                self.read_failure = f"the broker no longer has version {first} of {_name(key)}"
             last = page.events[-1].aggregate_version if page.events else page.version
             versions = {it for it in versions if max(first, last) < it <= page.version}
-
-    def _warn_once(self, reason: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            _warn_unchecked(self.name, reason)
 
 
 @dataclass(frozen=True)
@@ -200,7 +209,7 @@ class _Renumberer:
         )
         result = []
         for event in events:
-            _, key, version, content = event
+            key, version, content = event.key, event.version, event.content
             previous = self._input_versions.get(key, 0)
             if version <= previous:
                 self._repeated_count += 1
@@ -217,6 +226,11 @@ class _Renumberer:
 
     def print_warnings(self) -> None:
         """Name the events that were left out, or that may now exist twice."""
+        if reason := self._topic.read_failure:
+            print_message(
+                "warning: events that the broker already had may now exist twice, because they "
+                f"could not be compared: {reason}"
+            )
         if self._repeated_count:
             print_message(
                 f"warning: left out {format_quantity(self._repeated_count, 'line')} with the "
@@ -232,95 +246,71 @@ class _Renumberer:
 
 
 class EventChecker:
-    """Checks the chunks of one run.
+    """Checks the chunks of one command. Send each result of :meth:`prepare` before the next call.
 
-    Call :meth:`split`. For each part, call :meth:`prepare`, send the result, and :meth:`confirm`.
     With a ``renumbering``, an event that the broker already has is left out.
     """
 
     def __init__(self, client: Client, renumbering: Renumbering | None) -> None:
         self._client, self._renumbering = client, renumbering
-        #: ``None`` stands for a topic that has no aggregates, or whose aggregates cannot be read.
+        #: ``None`` stands for a topic that has no aggregates, or that cannot be looked up.
         self._topics: dict[str, _Topic | None] = {}
         self._renumberers: dict[_Topic, _Renumberer] = {}
-        #: The events of the last chunk that the broker did not have.
-        self._new_events: dict[_Topic, list[_Event]] = {}
-        #: The lines of the last chunk that have the key and the version of an earlier line.
-        self._repeating_lines: set[int] = set()
         self._new_count = self._stored_count = self._ignored_count = 0
-
-    async def split(
-        self, chunk: Sequence[InputRecord | None], first_line: int
-    ) -> list[Sequence[InputRecord | None]]:
-        """Cut the chunk wherever an aggregate goes on after a repeated version.
-
-        The broker refuses a batch in which a new version follows an event that has lost a race.
-        """
-        if self._renumbering is not None:  # that leaves out repeated versions
-            return [chunk]
-        by_topic = await self._find_events(dict(enumerate(chunk, first_line)))
-        events = [(event, topic) for topic, its_events in by_topic.items() for event in its_events]
-        self._repeating_lines.clear()
-        repeated: set[tuple[_Topic, bytes]] = set()
-        starts = [0]
-        for (line, key, version, _), topic in sorted(events):
-            if topic.note_input(key, version):
-                self._repeating_lines.add(line)
-                repeated.add((topic, key))
-            elif (topic, key) in repeated:
-                starts.append(line - first_line)
-                repeated.clear()
-        return [chunk[start:stop] for start, stop in pairwise([*starts, len(chunk)])]
 
     async def prepare(
         self, chunk: Iterable[InputRecord | None], first_line: int
-    ) -> tuple[list[InputRecord | None], LineRefusedError | None]:
-        """Return the lines to send, and the error of the line after them, if it has a conflict.
-
-        A line that is left out becomes ``None``.
-        """
+    ) -> tuple[list[_Run], LineRefusedError | None]:
+        """Return the lines to send, and the error of the line after them, if it has a conflict."""
         lines = dict(enumerate(chunk, first_line))
         stored: dict[_Topic, dict[_Place, EventContent]] = {}
         events: list[tuple[_Event, _Topic]] = []
         for topic, its_events in (await self._find_events(lines)).items():
-            await topic.has_other_records()
+            await topic.refresh()
             final = await self._renumber(topic, its_events, lines)
             stored[topic] = await topic.read_stored(final)
             events += ((event, topic) for event in final)
         conflict = None
-        self._new_events = defaultdict(list)
+        exempt_lines = set()
         for event, topic in sorted(events):
-            line, key, version, content = event
+            line, key, version, content, _, is_copied = event
+            is_copied_repeat = topic.note_input(event) and is_copied
             other = stored[topic].get((key, version))
+            if (is_copied_repeat and other != content) or (is_copied and key in topic.split_keys):
+                exempt_lines.add(line)
             if other is None:
                 stored[topic][key, version] = content  # a later line can repeat the version
                 topic.versions[key] = max(version, topic.versions.get(key, 0))
-                self._new_events[topic].append(event)
+                self._new_count += 1
             elif other == content:
                 self._stored_count += 1
                 if self._renumbering is not None:
                     lines[line] = None
-            elif line in self._repeating_lines:
+            elif is_copied_repeat:
                 self._ignored_count += 1
             else:
-                text = f"{_describe_conflict(topic, event)}, so this line was not sent"
-                conflict = LineRefusedError(f"{text}. {MERGE_EVENTS_ADVICE}")
+                conflict = _conflict_error(topic, event)
                 lines = {number: item for number, item in lines.items() if number < line}
                 break
         for topic in stored:
-            topic_names = (name for _, _, name, _, _ in filter(None, lines.values()))
+            topic_names = (name for _, _, name, _, _, _ in filter(None, lines.values()))
             topic.expected_end += sum(name == topic.name for name in topic_names)
-        return list(lines.values()), conflict
+        runs = [
+            (is_exempt, [lines[number] for number in numbers])
+            for is_exempt, numbers in groupby(lines, exempt_lines.__contains__)
+        ]
+        return runs, conflict
 
     async def _find_events(self, lines: _Lines) -> dict[_Topic, list[_Event]]:
         events = defaultdict(list)
         for line, item in lines.items():
-            value, key, name, _, extras = item or (b"", b"", None, None, None)
+            value, key, name, partition, extras, offset = item or (b"", b"", None, None, None, None)
             if not (key and name and extras and extras.aggregate_version > 0):
                 continue
             if topic := await self._find_topic(name):
                 content = value, extras.event_type, extras.schema_version or 1, extras.metadata
-                events[topic].append(_Event(line, key, extras.aggregate_version, content))
+                version, is_copied = extras.aggregate_version, offset is not None
+                events[topic].append(_Event(line, key, version, content, partition, is_copied))
         return events
 
     async def _renumber(self, topic: _Topic, events: list[_Event], lines: _Lines) -> list[_Event]:
@@ -328,28 +318,15 @@ class EventChecker:
         if (renumberer := self._renumberers.get(topic)) is None:
             return events
         renumbered = {event.line: event for event in await renumberer.renumber(events)}
-        for line, key, _, _ in events:
+        for line, key, *_ in events:
             item, lines[line] = lines[line], None
             if line in renumbered:
                 assert item is not None
-                value, _, name, _, extras = item
+                value, _, name, _, extras, offset = item
                 assert extras is not None
                 extras = replace(extras, aggregate_version=renumbered[line].version)
-                lines[line] = value, key, name, renumberer.look_up(key).partition, extras
+                lines[line] = value, key, name, renumberer.look_up(key).partition, extras, offset
         return list(renumbered.values())
-
-    async def confirm(self) -> None:
-        """Raise ``LineRefusedError`` if another writer has just taken a version."""
-        for topic, events in self._new_events.items():
-            if await topic.has_other_records():
-                stored = await topic.read_stored(events)
-                for event in events:
-                    if stored.get((event.key, event.version), event.content) != event.content:
-                        raise LineRefusedError(
-                            f"{_describe_conflict(topic, event)}. Another writer was faster, so "
-                            "the broker has stored this line, but the aggregate ignores it"
-                        )
-            self._new_count += len(events)
 
     def print_summary(self, is_complete: bool) -> None:
         """Say what has happened to the events that were not simply appended."""
@@ -387,13 +364,7 @@ class EventChecker:
             return None  # the producer reports that
         if not definition.event_sourcing:
             return None
-        topic = _Topic(self._client, name, definition.partitions)
-        try:
-            await topic.has_other_records()
-        except _CANNOT_READ as error:
-            _warn_unchecked(name, str(error))
-            return None
-        return topic
+        return _Topic(self._client, name, definition.partitions)
 
     async def _open_for_renumbering(self, name: str, options: Renumbering) -> _Topic:
         definition = await self._client.topic(name)
@@ -410,16 +381,11 @@ class EventChecker:
         return topic
 
 
-def _warn_unchecked(topic: str, reason: str) -> None:
-    print_message(
-        f"warning: events for {topic} are sent without a check of their versions, and an aggregate "
-        f"ignores an event whose version is taken. The check has failed: {reason}"
+def _conflict_error(topic: _Topic, event: _Event) -> LineRefusedError:
+    return LineRefusedError(
+        f"line {event.line}: aggregate {_name(event.key)} of topic {topic.name} has a different "
+        f"event with version {event.version}, so this line was not sent. {MERGE_EVENTS_ADVICE}"
     )
-
-
-def _describe_conflict(topic: _Topic, event: _Event) -> str:
-    aggregate = f"aggregate {_name(event.key)} of topic {topic.name}"
-    return f"line {event.line}: {aggregate} has a different event with version {event.version}"
 
 
 def _name(key: bytes) -> str:

@@ -25,6 +25,7 @@ from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import inline_executor
 from cursus.storage.disk.locks import TakeLock, lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.errors import WriteRefusedError
 from cursus.storage.log.compaction import CompactionResult, compact_copies
 from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log.retention import RetentionResult
@@ -121,7 +122,7 @@ class BlockingLog:
         """Append one record. Return its offset when the record is on disk."""
 
         async def append_and_wait() -> int:
-            end = self.inner.add([record], batch=False)
+            end = self._add([record], batch=False)
             await self.inner.until_durable(end)
             return end - 1
 
@@ -136,7 +137,7 @@ class BlockingLog:
 
         async def append_and_wait() -> range:
             first = self.inner.next
-            end = self.inner.add(records)
+            end = self._add(records)
             await self.inner.until_durable(end)
             return range(first, end)
 
@@ -149,7 +150,14 @@ class BlockingLog:
         They are on disk when :meth:`flush` returns.
         """
         first = self.inner.next
-        return range(first, self.inner.add(records))
+        return range(first, self._add(records))
+
+    def _add(self, records: Sequence[Record], *, batch: bool = True) -> int:
+        """Add records, but no events, because a log knows nothing of their versions."""
+        is_event_log = self.inner.settings.event_sourcing
+        if is_event_log and any(record.key and record.aggregate_version for record in records):
+            raise WriteRefusedError("event_not_checked", path=self.inner.topic)
+        return self.inner.add(records, batch=batch)
 
     @writing
     def flush(self) -> None:

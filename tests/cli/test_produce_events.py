@@ -10,19 +10,20 @@ from cursus.cli.produce_events import EventChecker
 from cursus.client import EventStore, sync
 
 
-def lines(*events):
-    """Each event is a text such as ``ann 1 value``."""
-    fields = (event.split(" ", 2) for event in events)
-    return "".join(
-        json.dumps({"key": key, "aggregate_version": int(version), "value": value}) + "\n"
-        for key, version, value in fields
-    ).encode()
+def lines(*events, offsets=True):
+    """Each event is a text such as ``ann 1 value``. With ``offsets``, the lines are a copy."""
+    result = b""
+    for offset, event in enumerate(events):
+        key, version, value = event.split(" ", 2)
+        line = {"key": key, "aggregate_version": int(version), "value": value}
+        result += json.dumps(line | {"offset": offset if offsets else None}).encode() + b"\n"
+    return result
 
 
 @pytest.fixture
 def produce(broker, cursus):
     cursus("topic", "create", "t", "--event-sourcing=true", "--partitions=1")
-    return lambda *events: cursus("produce", "t", "--jsonl", stdin=lines(*events))
+    return lambda *events, **how: cursus("produce", "t", "--jsonl", stdin=lines(*events, **how))
 
 
 def consumed(cursus, *options):
@@ -69,6 +70,12 @@ def test_a_log_with_lost_races_can_be_copied_repeatedly(
     assert values == [b"abde", b"cf"]
 
 
+def test_only_a_copy_of_a_log_can_have_a_lost_race(produce, cursus):
+    result = produce("ann 1 a", "ann 1 other", "ann 2 b", offsets=False)
+    assert (result.status, consumed(cursus)) == (1, ["a"])
+    assert result.err.startswith("error: line 2: aggregate ann of topic t has a different")
+
+
 def test_an_identical_line_is_no_lost_race(produce):
     result = produce("ann 1 a", "ann 1 a", "ann 2 b")
     assert result.status == 0
@@ -93,9 +100,8 @@ def test_a_writer_that_wins_a_race_is_noticed(produce, cursus, monkeypatch, rest
 
     monkeypatch.setattr(EventChecker, "prepare", prepare_and_lose)
     result = produce("bob 1 a", "ann 1 ours", *rest)
-    assert result.status == 1
-    assert "next" not in consumed(cursus)
-    assert "line 2: aggregate ann" in result.err
+    assert (result.status, consumed(cursus)) == (1, ["theirs"])
+    assert 'cannot append version 1 to "ann"' in result.err
 
 
 def test_versions_mean_nothing_in_an_ordinary_topic(broker, cursus):
@@ -103,15 +109,15 @@ def test_versions_mean_nothing_in_an_ordinary_topic(broker, cursus):
     assert cursus("produce", "t", "--jsonl", stdin=lines("k 1 a", "k 1 b")) == (0, b"", "")
 
 
-def test_a_key_that_no_read_can_name_is_sent_with_a_warning(produce, cursus):
+def test_the_broker_checks_a_key_that_no_read_can_name(produce, cursus):
     produce("ann 1 a")
-    line = b'{"key": "a b", "aggregate_version": 1, "value": "b"}'
-    result = cursus("produce", "t", "--jsonl", stdin=line)
-    assert (result.status, consumed(cursus)) == (0, ["a", "b"])
-    assert "without a check" in result.err
+    line = b'{"key": "a b", "aggregate_version": 1, "value": "%b"}'
+    assert cursus("produce", "t", "--jsonl", stdin=line % b"b") == (0, b"", "")
+    result = cursus("produce", "t", "--jsonl", stdin=line % b"other")
+    assert (result.status, consumed(cursus)) == (1, ["a", "b"])
 
 
-def test_a_principal_who_cannot_read_gets_a_warning(cursus, tmp_path, monkeypatch):
+def test_the_broker_checks_for_a_principal_who_cannot_read(cursus, tmp_path, monkeypatch):
     users = "root:t:*,ann:t:topic.write|topic.read"
     with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
         monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
@@ -119,9 +125,9 @@ def test_a_principal_who_cannot_read_gets_a_warning(cursus, tmp_path, monkeypatc
         acl = ["--auth-policy=acl", "--read-acl=root", "--write-acl=ann", "--principal=root"]
         cursus("topic", "create", "t", "--event-sourcing=true", "--partitions=1", *acl)
         words = ["produce", "t", "--jsonl", "--partition=0", "--principal=ann"]
-        result = cursus(*words, stdin=lines("k 1 a", "k 2 b"))
-        assert (result.status, consumed(cursus, "--principal=root")) == (0, ["a", "b"])
-        assert result.err.count("without a check") == 1
+        assert cursus(*words, stdin=lines("k 1 a", "k 1 lost", "k 2 b")).status == 0
+        assert cursus(*words, stdin=lines("k 2 other")).status == 1
+        assert consumed(cursus, "--principal=root") == ["a", "lost", "b"]
 
 
 def test_renumbering_leaves_out_what_the_aggregate_had_ignored(produce, cursus, tmp_path):

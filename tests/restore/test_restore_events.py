@@ -1,22 +1,49 @@
-"""A restore of events that a broker refuses from other writers."""
+"""Restores and copies of events that a broker refuses from other writers."""
+
+import pytest
+from server.running import RunningBroker
+from support.unchecked_events import append_unchecked, events
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
-from cursus.formats.record import Record
 from inspect_db.salvage import salvage
 
+#: Lost races, and the aggregate "a" in two partitions. Its readers get those of partition 1.
+LOGS = ["a1p a2q a3r b1s", "a1t c1u a2v a2w a3x a1y", "a1z"]
 
-def test_a_log_with_half_of_a_stale_batch_is_restored(tmp_path, cursus, broker):
-    stored = [(1, b"opened"), (2, b"closed"), (2, b"debited"), (3, b"fee")]
-    with BlockingRuntime.start(str(tmp_path / "old")) as runtime:
-        runtime.storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
-        events = [Record(key=b"a", aggregate_version=n, payload=value) for n, value in stored]
-        runtime.storage.partition("carts", 0).append_batch(events)
-    salvage(str(tmp_path / "old"), str(tmp_path / "saved"))
-    found = cursus("restore", str(tmp_path / "saved"), "--execute")
-    assert found.status == 0, found.err
+
+def read_all(port):
     with (
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Client(f"127.0.0.1:{port}") as client,
         sync.Consumer(client, "carts", until="end") as consumer,
     ):
-        assert [record.value for record in consumer] == [value for _, value in stored]
+        records = sorted((it.partition, it.offset, it.value) for it in consumer)
+        history = sync.EventStore(client, "carts").read("a").events
+    return b"".join(value for _, _, value in records), b"".join(it.value for it in history)
+
+
+@pytest.fixture
+def old(tmp_path):
+    with BlockingRuntime.start(str(tmp_path / "old")) as runtime:
+        runtime.storage.create_topic("carts", {"partitions": 3, "event_sourcing": True})
+        for partition, text in enumerate(LOGS):
+            append_unchecked(runtime.storage, "carts", partition, events(text))
+    return tmp_path / "old"
+
+
+def test_a_restore_keeps_the_events_that_an_aggregate_ignores(old, tmp_path, cursus, broker):
+    salvage(str(old), str(tmp_path / "saved"))
+    found = cursus("restore", str(tmp_path / "saved"), "--execute")
+    assert found.status == 0, found.err
+    assert read_all(broker.port) == (b"pqrstuvwxyz", b"tvx")
+
+
+@pytest.mark.parametrize("acks", ["1", "all"])
+def test_a_copy_keeps_them_too(old, cursus, broker, acks):
+    with RunningBroker(old) as source:
+        address = f"127.0.0.1:{source.port}"
+        lines = cursus("consume", "carts", "--jsonl", "--until=end", "--broker", address).out
+    cursus("topic", "create", "carts", "--event-sourcing=true", "--partitions=3")
+    found = cursus("produce", "--jsonl", "--acks", acks, stdin=lines)
+    assert found.status == 0, found.err
+    assert read_all(broker.port) == (b"pqrstuvwxyz", b"tvx")

@@ -101,7 +101,8 @@ class Partition:
     ``log_state`` is the state of its log after startup, or an empty state. ``visibility`` contains
     its transactions. ``on_dirty`` is called when a checkpoint must be written. ``startup_events``
     are the events that the startup check has found, and ``segment_ends`` says where it found each
-    closed segment to end.
+    closed segment to end. ``require_home`` raises an error if events of a batch belong to another
+    partition. Its last argument says whether it may block to read a log.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class Partition:
         visibility: Visibility,
         monotonic_clock: MonotonicClock,
         on_dirty: Callable[[Partition], None],
+        require_home: Callable[[Partition, EventBatch, bool], None],
         startup_events: ScannedEvents | None = None,
         segment_ends: Mapping[int, SegmentEnd] = NO_ENDS,
     ) -> None:
@@ -140,6 +142,7 @@ class Partition:
             self.aggregates = PartitionAggregates(context, self.log, startup_events)
         self._context = context
         self._on_dirty = on_dirty
+        self._require_home = require_home
         #: A missing checkpoint counts as 0, because an empty log needs none.
         self._stored_hwm = log_state.hwm or 0
         #: The number of changes to the producers so far, and the number of changes that the last
@@ -241,7 +244,9 @@ class Partition:
         if self.aggregates is None:
             return None
         event_batch = EventBatch(records)
-        self.aggregates.check_batch(event_batch, prefetched_digests)
+        if event_batch.has_events:
+            self._require_home(self, event_batch, prefetched_digests is None)
+            self.aggregates.check_batch(event_batch, prefetched_digests)
         return event_batch
 
     def add_transactional(self, records: Sequence[Record]) -> Accepted:
@@ -298,6 +303,9 @@ class Partition:
 
     def accept_event(self, record: Record) -> Accepted:
         """Like :meth:`append_event`, for a caller that has already made those preparations."""
+        if record.aggregate_version != self.events.next_version(record.key):
+            # If the aggregate is in another partition, only that one knows its version.
+            self._require_home(self, EventBatch([record]), True)
         self.events.require_next_version(record.key, record.aggregate_version)
         accepted = self.accept([record])
         if not accepted.offsets:

@@ -720,6 +720,11 @@ class Producer:
 _producers: Final[WeakSet[Producer]] = WeakSet()
 
 
+def change_producer_id(producer: Producer, prefix: str) -> None:
+    """Send the next batches under a new ID with this prefix. Call this after a flush."""
+    producer._sender_context.producer = prefix + _new_producer_id(producer.client)
+
+
 def _new_producer_id(client: Client) -> str:
     return f"{client.random.getrandbits(64):016x}"
 

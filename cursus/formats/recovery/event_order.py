@@ -11,6 +11,8 @@ restore would leave out.
 
 from typing import Final
 
+#: A broker lets a producer with such an ID copy the events that their aggregates ignore.
+COPY_PRODUCER_PREFIX: Final = "cursus-copy-"
 #: What to do if saved events and those of the broker have the same versions.
 MERGE_EVENTS_ADVICE: Final = (
     "If the topic was deleted or truncated, and has got new events since, follow "

@@ -166,9 +166,10 @@ def _append_to_partition(call: Call, record: Record, partition: Partition) -> Ou
         # The client will next read the conflicting event, so that event must be on disk first.
         # Nothing was added (an empty range), but the response waits for the key's last event.
         last_event_write = Accepted(partition.log, offsets=range(0), end=events.end_of(record.key))
-        return AfterDisk(
-            last_event_write, refusal(error.code, "", **error.detail), _append_error_reply
+        conflict = refusal(
+            error.code, current=events.next_version(record.key) - 1, expected=version
         )
+        return AfterDisk(last_event_write, conflict, _append_error_reply)
     call.services.counters.accepted_records += 1
     _, partition_number = partition.key
     response = ok(version=version, offset=accepted.last, partition=partition_number)

@@ -51,7 +51,7 @@ from cursus.wire.columnar.stored_frames import (
     decode_small_batch,
 )
 from cursus.wire.error_codes import ErrorClass
-from cursus.wire.error_reply import ErrorReply
+from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.errors import WireError
 
 #: Batches of this size in bytes or more may take too long to decode on the event loop.
@@ -380,8 +380,6 @@ def _append_records(
             definition.name, partition, batch, idempotent=is_idempotent, fetched=stored_digests
         )
     except (StoreError, FormatError) as error:
-        if isinstance(error, StoreError) and error.code == "version_conflict":
-            raise refuse(error.code, **error.detail) from error
         services.counters.publish_results[acks, "failure"] += 1
         if isinstance(error, StoreError) and error.code == "sequence_gap":
             services.counters.count_sequence_gap(
@@ -437,6 +435,8 @@ def _publish_error(acks: str, error: BaseException) -> ErrorReply:
     The client may retry if the storage caused the failure. ``outcome`` is ``unknown`` if the
     records may still be in the log after a restart.
     """
+    if isinstance(error, StoreError) and (reply := _event_refusal(error)):
+        return reply
     message = getattr(error, "message", "") or str(error)
     reason = f"acks={acks} publish failed: {message}"
     nothing_written = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(
@@ -453,6 +453,20 @@ def _publish_error(acks: str, error: BaseException) -> ErrorReply:
         message=reply.message,
         fields=reply.fields,
     )
+
+
+def _event_refusal(error: StoreError) -> ErrorReply | None:
+    """Create the reply for a batch that an aggregate refuses. Return ``None`` for other errors."""
+    match error.code, error.detail:
+        case "version_conflict", {"key": bytes(key), "current": current, "expected": expected}:
+            # A batch can have the events of many aggregates, so the reply names the one.
+            name = key.decode("utf-8", "surrogateescape")
+            return refusal(error.code, current=current, expected=expected, key=name)
+        case "aggregate_in_other_partition", _:
+            return refusal("invalid_partition", reason=error.message)
+        case "stream_index_gap", _:
+            return refusal("stream_index_failed", reason=error.message)
+    return None
 
 
 def _encode_text(text: str) -> bytes:

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterator
 
 import pytest
+from support.unchecked_events import append_unchecked
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -222,18 +223,26 @@ def test_a_batch_cannot_skip_a_version(client):
     publish(client, [(b"c", 1), (b"c", 2)])
     with pytest.raises(RefusedError) as refused:
         publish(client, [(b"c", 3), (b"c", 5)])
-    assert refused.value.fields == {"current": "3", "expected": "5"}
+    assert refused.value.fields == {"current": "3", "expected": "5", "key": "c"}
     assert append(client, 3) == [b"OK version=3 offset=2 partition=0"]
 
 
 def test_a_gap_stops_only_the_aggregates_of_its_partition(tmp_path):
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         runtime.storage.create_topic("carts", {"partitions": 2, "event_sourcing": True})
-        runtime.storage.partition("carts", 0).append(Record(key=b"acct-1", aggregate_version=2))
+        # The hash of "acct-2" selects the other partition, as if the topic had grown.
+        stored = [(b"acct-1", 2), (b"acct-2", 1)]
+        records = [Record(key=key, aggregate_version=version) for key, version in stored]
+        append_unchecked(runtime.storage, "carts", 0, records)
     with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
         assert append(client, 1, key="zz") == [b"OK version=1 offset=0 partition=1"]
-        refused = client.refusal("STREAM_VERSION", topic="carts", key="acct-1")
-        assert refused.code == "stream_index_failed"
+        for key in ("acct-1", "acct-2"):
+            refused = client.refusal(
+                "APPEND_STREAM", topic="carts", key=key, version=1, message="x"
+            )
+            assert refused.code == "stream_index_failed"
+        with pytest.raises(RefusedError, match="stream_index_failed"):
+            publish(client, [(b"new", 1)])
 
 
 def test_refused_events_change_nothing(client):

@@ -32,7 +32,6 @@ from cursus.replay.verdict_text import (
     format_location,
     headline,
 )
-from cursus.replay.written_files import describe_links, format_separate_command
 from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 
 _logger = logging.getLogger(__name__)
@@ -166,16 +165,6 @@ def report_retention(settings: LogSettings, definitions: Iterable[TopicDefinitio
         else "has its own retention or is compacted",
         format_names(names) if names else "none",
     )
-
-
-def report_links(plan: Plan, paths: Sequence[str]) -> None:
-    """Log one warning for the files with hard links that the broker is about to change."""
-    if paths:
-        _logger.warning(
-            "%s Do not rely on such a backup. Stop the broker, and separate the files: %s",
-            describe_links(paths),
-            format_separate_command(plan.log_dir),
-        )
 
 
 def report_startup(plan: Plan) -> None:

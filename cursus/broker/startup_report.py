@@ -11,7 +11,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, SupportsFloat
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
@@ -141,11 +141,10 @@ def report_check(plan: Plan, seconds: float) -> None:
 def report_retention(settings: LogSettings, definitions: Iterable[TopicDefinition]) -> None:
     """Log one line about which records are kept. ``settings`` are those of the broker."""
     limits = []
-    if settings.log_retention_hours > 0:
-        unit = "hour" if settings.log_retention_hours == 1 else "hours"
-        limits.append(f"for {settings.log_retention_hours:,.10g} {unit}")
-    if settings.log_retention_bytes > 0:
-        limits.append(f"until their partition exceeds {settings.log_retention_bytes:,} bytes")
+    if _is_limit(hours := settings.log_retention_hours):
+        limits.append(f"for {float(hours):,.10g} {'hour' if hours == 1 else 'hours'}")
+    if _is_limit(size := settings.log_retention_bytes):
+        limits.append(f"until their partition exceeds {int(size):,} bytes")
 
     def is_exception(topic: TopicDefinition) -> bool:
         policy = topic.policy
@@ -165,6 +164,11 @@ def report_retention(settings: LogSettings, definitions: Iterable[TopicDefinitio
         else "has its own retention or is compacted",
         format_names(names) if names else "none",
     )
+
+
+def _is_limit(value: object) -> bool:
+    """A program can give the engine a limit that is no number. Such a limit deletes nothing."""
+    return isinstance(value, SupportsFloat) and float(value) > 0
 
 
 def report_startup(plan: Plan) -> None:

@@ -84,9 +84,10 @@ def test_a_backup_of_eight_days_loses_its_last_segments_too():
     assert "Retention deletes nothing within 5 minutes" in replace()
     for path in segments("backup"):
         os.utime(path, (time.time() - 8 * DAY,) * 2)
-    assert forecast(replace()) == {"invoices": 20, "orders": 30, "small": 1}
-    Path("broker.yaml").write_text("log_retention_hours: -1\n")
-    assert "deletes nothing" in replace("--config=broker.yaml")
+    assert "deletes nothing" in replace()
+    Path("broker.yaml").write_text("log_retention_hours: 168\n")
+    said = replace("--config=broker.yaml")
+    assert forecast(said) == {"invoices": 20, "orders": 30, "small": 1}
 
 
 @pytest.mark.slow

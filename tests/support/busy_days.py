@@ -15,6 +15,7 @@ from cursus.storage.log.compaction import compact_copies
 from support.group_storage import SETTINGS
 from support.rides import bill
 
+KEEPS_A_WEEK = replace(SETTINGS, log=replace(SETTINGS.log, log_retention_hours=168))
 TOPICS = {
     "rides": {},
     "payments": {},
@@ -32,7 +33,7 @@ class Application:
     @contextmanager
     def running(self):
         machine = replace(this_machine(), compact=compact_copies)  # spares a process each day
-        with BlockingRuntime.start(str(self.log_dir), SETTINGS, machine) as runtime:
+        with BlockingRuntime.start(str(self.log_dir), KEEPS_A_WEEK, machine) as runtime:
             storage = runtime.storage
             if "rides" not in storage.topics:
                 for topic, settings in TOPICS.items():

@@ -159,7 +159,7 @@ class Workload:
         self.storage.commit_offsets("billing", "orders", ends)
 
     def upkeep(self):
-        """What a broker with default settings does when a segment is a week old."""
+        """What a broker does when a segment reaches the roll time."""
         where = self.rng.choice(PARTITIONS)
         self.storage.partition(*where).roll()
         self.storage.retain(*where)

@@ -6,7 +6,6 @@ it, the locks and the time. :func:`this_machine` returns the real machine. The c
 simulated machine with files in memory, and run the same startup code.
 """
 
-import logging
 import os
 import time
 from collections.abc import Callable
@@ -14,25 +13,17 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Final
 
-from cursus.console.display import safe_text
 from cursus.evidence.directory import LogDirectory
-from cursus.evidence.live_copy import UpdateRunningError, guard_change
+from cursus.evidence.live_copy import refuse_live_copy
 from cursus.formats import timestamps
 from cursus.formats.timestamps import MonotonicClock, UnixClock
 from cursus.replay.interfaces import Evidence
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.disk.durable import FileSystem, real_file_system
-from cursus.storage.disk.locks import (
-    HeldLock,
-    StorageLockedError,
-    TakeLock,
-    lock_log_directory,
-    lock_partition,
-)
+from cursus.storage.disk.locks import HeldLock, TakeLock, lock_log_directory, lock_partition
 from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log.partition_log import Compactor
 
-_logger = logging.getLogger(__name__)
 _FILES: Final = real_file_system()
 
 
@@ -69,7 +60,7 @@ def this_machine(files: FileSystem | None = None) -> Machine:
     return Machine(
         files=real_file_system() if files is None else files,
         make_log_dir=_make_log_dir,
-        lock_log_dir=_lock_log_dir,
+        lock_log_dir=lock_log_directory,
         lock_partition=lock_partition,
         # A broker accepts a symbolic link as its directory (docs/spec/manifest.md, section 3.2),
         # but ``LogDirectory`` does not.
@@ -79,26 +70,18 @@ def this_machine(files: FileSystem | None = None) -> Machine:
     )
 
 
-def _lock_log_dir(log_dir: str) -> HeldLock:
-    """Take the broker's lock. In a live copy, its file also stops all later updates."""
-    effect = "It gets no more updates after this start, and retention can delete its records."
-    try:
-        with guard_change(log_dir, effect, lambda text: _logger.warning("%s", safe_text(text))):
-            return lock_log_directory(log_dir)
-    except UpdateRunningError as error:
-        raise StorageLockedError(log_dir, safe_text(str(error))) from None
-
-
 def _make_log_dir(log_dir: str) -> None:
     """Create ``log_dir`` and its parents with mode 0750 if they are missing.
 
     This also syncs the parent directories. Otherwise, a power loss could remove the new directory
-    and the acknowledged data in it.
+    and the acknowledged data in it. Raises ``LogDirectoryError`` for a live copy, because even the
+    lock file would end its updates.
 
     Source: docs/spec/broker.md, section 2.1.
     """
     if not log_dir.strip():
         raise ValueError("log_dir is empty")
+    refuse_live_copy(log_dir)
     missing = []
     path = os.path.abspath(log_dir)
     while _FILES.status(path) is None:

@@ -19,7 +19,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Final
 
@@ -39,7 +38,7 @@ from cursus.evidence.inventory_json import (
     orphan_document,
     problems_document,
 )
-from cursus.evidence.live_copy import UpdateRunningError, describe_change, guard_change
+from cursus.evidence.live_copy import refuse_live_copy
 from cursus.formats.json.canonical import Writable, encode_pretty
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
@@ -282,25 +281,20 @@ def _orphan_archive(arguments: Arguments) -> int:
     if (dry_run or by_copy) and (volatile_disk_warning := archive_warning(archive_dir, log_dir)):
         advice = "Choose" if dry_run else "Copy them to"
         _warn(f"{volatile_disk_warning}. {advice} a persistent disk.")
-    effect = "Without one of its directories, it fails its checksum list, and cannot be restored."
-    if dry_run and (live_copy_warning := describe_change(log_dir, effect)):
-        _warn(live_copy_warning)
     try:
-        with nullcontext() if dry_run else guard_change(log_dir, effect, _warn):
-            archive_orphan(
-                log_dir,
-                archive_dir,
-                arguments.values["topic"],
-                dry_run=dry_run,
-                take_inventory=_take_inventory_at,
-                take_inventory_under_lock=lambda log_dir: _take_inventory_at(
-                    log_dir, holding_lock=True
-                ),
-                result=result,
-                copy=_move_by_copy if by_copy else None,
-            )
-    except UpdateRunningError as error:
-        raise ArchiveError("log_dir_in_use", str(error)) from None
+        refuse_live_copy(log_dir)
+        archive_orphan(
+            log_dir,
+            archive_dir,
+            arguments.values["topic"],
+            dry_run=dry_run,
+            take_inventory=_take_inventory_at,
+            take_inventory_under_lock=lambda log_dir: _take_inventory_at(
+                log_dir, holding_lock=True
+            ),
+            result=result,
+            copy=_move_by_copy if by_copy else None,
+        )
     finally:
         _print_archive_result(result)
     return DONE

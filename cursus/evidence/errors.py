@@ -2,10 +2,11 @@
 
 
 class LogDirectoryError(Exception):
-    """The log directory itself cannot be examined.
+    """The log directory itself cannot be examined or used.
 
     ``code`` is ``log_dir_blank``, ``log_dir_unreadable`` or ``log_dir_not_real_directory``
-    (docs/spec/manifest.md, section 3.2). ``target`` is the target of a symbolic link.
+    (docs/spec/manifest.md, section 3.2), or else ``log_dir_is_live_copy``. ``target`` is the
+    target of a symbolic link.
     """
 
     def __init__(self, code: str, message: str, target: str = "") -> None:

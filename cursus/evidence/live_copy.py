@@ -12,14 +12,12 @@ The backup is one level below the link, because no command takes a link for a lo
 A reader *pins* a side with a shared lock on its directory, and reads it by its real path. An update
 waits until it can lock the spare side exclusively.
 
-An update also locks the directory of the whole copy. A broker, or a command that changes a backup
-in place, takes that lock too (:func:`guard_change`).
+Only an update changes a live copy. Brokers and commands call :func:`refuse_live_copy`.
 """
 
 import errno
 import os
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -27,12 +25,15 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.shell import quote
+from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.directory_lock import lock_folder
 
 SIDES: Final = ("a", "b")
 CURRENT: Final = "current"
 BACKUP: Final = "backup"
 STATE: Final = "state.json"
+#: The name of that file while an update changes the side.
+UNFINISHED: Final = "unfinished.json"
 #: The broker's metrics look for a live copy under this name in ``backup_series_dir``.
 NAME_IN_SERIES: Final = "live"
 #: For the steps after a recovery or a restore, which no live copy follows.
@@ -41,14 +42,7 @@ NEW_COPY_ADVICE: Final = (
 )
 #: An attempt fails only if an update takes the side just after the link has led to it.
 _PIN_ATTEMPTS: Final = 5
-#: While its broker is down, a copier takes its lock for a moment at each attempt. That must not
-#: fail a start, so a change waits this long for the lock.
-UPDATE_WAIT_SECONDS = 2.0
 _frozen: Final[ContextVar[dict[str, str]]] = ContextVar("frozen_backups")
-
-
-class UpdateRunningError(RuntimeError):
-    """A live copy cannot be changed now. The message is for the user."""
 
 
 def find_side(path: str) -> Path | None:
@@ -121,70 +115,35 @@ def freeze_backups(paths: Iterable[str]) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def guard_change(path: str, effect: str, warn: Callable[[str], None]) -> Iterator[None]:
-    """If the log directory ``path`` is a live copy, warn, and keep updates out of the block.
+def refuse_live_copy(log_dir: str) -> None:
+    """Raise :class:`LogDirectoryError` if a change in ``log_dir`` would change a live copy.
 
-    ``effect`` is a sentence that says what the caller does to it. Once the block has created the
-    lock file of a broker, updates refuse by themselves. Raises :class:`UpdateRunningError`.
+    A side with a broker's lock file is no longer a live copy: no update touches it, and it may have
+    records that exist nowhere else.
     """
-    real_path = os.path.realpath(path)
-    # During its first update, a copy has no link yet.
-    side = find_side(real_path) or _find_side_by_name(Path(real_path))
-    with ExitStack() as stack:
-        if side is not None and not _lock_out_updates(side.parent, stack):
-            raise UpdateRunningError(
-                f"{path} is a live copy, and an update is running. To restore the copy to another "
-                f"directory instead, begin with: `{_format_restore(side.with_name(CURRENT))}`"
-            )
-        # The link may have been switched until now, so the path is resolved again.
-        if warning := describe_change(path, effect):
-            warn(warning)
-        yield
+    path = Path(os.path.realpath(log_dir))
+    if os.path.lexists(path / layout.LOG_DIR_LOCK):
+        return
+    sides = filter(None, map(_find_side_by_name, (path, *path.parents)))
+    side = next(sides, None)
+    if side is not None and os.path.islink(side.with_name(CURRENT)):
+        advice = _advise_restore(str(side.with_name(CURRENT) / BACKUP))
+    elif side is not None and os.path.exists(side / UNFINISHED):  # the link is still to come
+        advice = "Its first update has not finished, so it cannot be restored yet"
+    elif (backup := name_current_backup(str(path))) != str(path):
+        advice = _advise_restore(backup)
+    else:
+        return
+    text = f"{log_dir} is a live copy, which only its updates may change. {advice}"
+    raise LogDirectoryError("log_dir_is_live_copy", text)
 
 
-def _lock_out_updates(copy: Path, stack: ExitStack) -> bool:
-    """Add the lock of a copy to ``stack``. Return False if an update keeps it."""
-    deadline = time.monotonic() + UPDATE_WAIT_SECONDS
-    while True:
-        try:
-            stack.enter_context(lock_folder(copy, shared=True))
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(0.05)
-            continue
-        except OSError:
-            pass  # a file system without locks permits no update, and must not prevent a failover
-        return True
-
-
-def describe_change(path: str, effect: str) -> str:
-    """Return the warning of :func:`guard_change`, or ``""`` outside a live copy."""
-    if (side := find_side(os.path.realpath(path))) is None:
-        return ""
-    text = f"{path} is a live copy. {effect}"
-    if os.path.lexists(side / BACKUP / layout.LOG_DIR_LOCK):
-        return (
-            f"{text} A broker has already run on it, so the copy's other side lacks what was "
-            "written since. To move it to another directory with `cursus replace`, see "
-            '"A broker has started on a live copy" in docs/rare-repairs.md'
-        )
-    other = next(side.with_name(name) for name in SIDES if name != side.name)
-    if _is_finished(other) and not os.path.lexists(other / BACKUP / layout.LOG_DIR_LOCK):
-        return (
-            f"{text} The copy's other side is unchanged, and differs from this one by one "
-            "update. To restore that side to another directory, begin with: "
-            f"`{_format_restore(other)}`"
-        )
+def _advise_restore(backup: str) -> str:
     return (
-        f"{text} The copy has no other side to fall back on. To keep a copy unchanged, restore it "
-        "to another directory with `cursus replace` instead."
+        "Restore it to another directory, and use that one. With an empty directory as LOG_DIR and "
+        "an unused name as ARCHIVE, run: "
+        f"`cursus replace --log-dir LOG_DIR --with {quote(backup)} --archive ARCHIVE --execute`"
     )
-
-
-def _format_restore(side: Path) -> str:
-    return f"cursus replace --log-dir LOG_DIR --with {quote(str(side / BACKUP))} --archive ARCHIVE"
 
 
 def _is_finished(side: Path) -> bool:

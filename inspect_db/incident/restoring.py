@@ -1,8 +1,8 @@
 """Lead to a restore where a start would be wrong: on a backup, or on an empty directory.
 
-A broker starts on both, so the verdict and its exit code do not tell. The advice is a *notice*: an
-optional step that is printed first. It is never a recovery step, because scripts run those, and
-only a person can decide to discard what was written since a backup.
+The files of both permit a start, so the verdict and its exit code do not tell. The advice is a
+*notice*: an optional step that is printed first. It is never a recovery step, because scripts run
+those, and only a person can decide to discard what was written since a backup.
 
 ``settings`` are from the broker's configuration file ``config``. The modules that word commands are
 imported late, because a broker's healthy directory does not need them.
@@ -18,8 +18,9 @@ from cursus.console.display import safe_text
 from cursus.console.shell import quote
 from cursus.console.terminal import Command
 from cursus.evidence.checksums import find_backup_change, is_unused_backup
+from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.location import Location
-from cursus.evidence.live_copy import find_copy_in_series, find_side
+from cursus.evidence.live_copy import find_copy_in_series, find_side, refuse_live_copy
 from cursus.evidence.recovery_report import report_path
 from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.losses import find_signs_of_loss
@@ -93,6 +94,15 @@ def is_backup(location: Location, settings: Mapping[str, Any]) -> bool:
     return _is_live_copy(location) or not _is_configured(location, settings)
 
 
+def refuse_configured_live_copy(location: Location, settings: Mapping[str, Any]) -> None:
+    """Fail as the broker does, if its configuration names this live copy as the log directory."""
+    if _is_configured(location, settings):
+        try:
+            refuse_live_copy(settings["log_dir"])
+        except LogDirectoryError as error:
+            raise Failure(f"a broker refuses this configuration: {error}") from None
+
+
 def _is_live_copy(location: Location) -> bool:
     return not location.is_copy and find_side(os.path.realpath(location.path)) is not None
 
@@ -119,8 +129,12 @@ def _describe_backup(
     is_live_copy = _is_live_copy(location)
     member = parse_name(os.path.basename(location.name))
     log_dir = None if _is_configured(location, settings) else settings.get("log_dir")
-    noun = "live copy" if is_live_copy else "backup"
-    sentences = [f"This is a {noun}, so do not start a broker on it."]
+    sentences = ["This is a backup, so do not start a broker on it."]
+    if is_live_copy:
+        sentences = [
+            "This is a live copy, so a broker refuses to start on it.",
+            "The verdict says what a broker does after you have restored the copy.",
+        ]
     # Until its first start, only the configuration tells a plain copy from the backup itself.
     if not (is_live_copy or member or log_dir or location.is_copy):
         sentences.append(

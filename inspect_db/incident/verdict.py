@@ -73,7 +73,6 @@ from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.judgement import Judgement, judge, open_and_check
 from inspect_db.check.scrub_result import Scrub, describe_difference, describe_loss
-from inspect_db.check.steps import find_command
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, host_checks, restoring, retention, text
 from inspect_db.sources import Source
@@ -135,6 +134,7 @@ def check_and_assess(
         freeze_backups(fill_from),
         open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
     ):
+        restoring.refuse_configured_live_copy(evidence.location, settings or {})
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         return assess_plan(
@@ -184,10 +184,6 @@ def assess_plan(
             assessment = denial
             offers = ()
             behind_backup = False
-        # No broker writes to the files of a backup, or to those that a recovery step replaces.
-        is_replaced = find_command(assessment.recovery_steps, "cursus replace") is not None
-        if not (is_replaced or restoring.is_backup(evidence.location, settings)):
-            host_offers += host_checks.warn_of_links(evidence, plan)
         # A segment is overdue if retention will delete it soon after the broker starts.
         offers = (
             *host_offers,

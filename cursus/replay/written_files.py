@@ -2,17 +2,14 @@
 
 A broker replaces its other files as a whole, or only reads them. So a *hard link* to one of those
 is harmless. But ``cp -al``, and tools that link equal files, also link the files that still grow.
-The broker then writes into a backup, or into the files of another partition.
+Those must be separated before they change (``cursus.storage.disk.in_place``).
 
 ``evidence`` reads the log directory, and ``plan`` is the result of the startup check on it.
 """
 
-from collections.abc import Sequence
 from typing import Final
 
 from cursus import layout
-from cursus.console.shell import quote
-from cursus.console.terminal import format_quantity
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.openings import Write
@@ -53,20 +50,3 @@ def find_linked_files(evidence: Evidence, plan: Plan) -> list[str]:
     changes = (change for opening in plan.openings for change in opening.changes)
     repaired = {it.path for it in changes if isinstance(it, Write)}
     return sorted(linked & {*repaired, *(it.path for it in list_written_files(evidence, plan))})
-
-
-def describe_links(paths: Sequence[str]) -> str:
-    """Return two sentences about the result of :func:`find_linked_files`."""
-    example = next(filter(layout.is_log_name, reversed(paths)), paths[0])
-    subject = f"The file {example} has a hard link"
-    if len(paths) > 1:
-        subject = f"{format_quantity(len(paths), 'file')} have hard links, such as {example}"
-    return (
-        f"{subject}. A broker changes such a file in place, and so damages the backup or the "
-        "other partition that shares it."
-    )
-
-
-def format_separate_command(log_dir: str) -> str:
-    """Return the command that gives each of those files a copy of its own."""
-    return f"cursus-storage links separate --log-dir {quote(log_dir)}"

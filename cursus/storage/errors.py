@@ -118,13 +118,13 @@ class RefusedError(StoreError):
 
 
 class FileLostError(OSError):
-    """Another program has deleted, moved or replaced a file to which the engine appends."""
+    """Another program has deleted, moved, replaced or resized a file that is appended to."""
 
     @classmethod
     def of(cls, path: str) -> FileLostError:
         """Create the error for the file that was at ``path``."""
         return cls(
-            f"another program has deleted, moved or replaced {path}; "
+            f"another program has deleted, moved, replaced or resized {path}; "
             "read the log of the broker before you stop it"
         )
 

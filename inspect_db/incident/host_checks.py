@@ -2,8 +2,7 @@
 
 The command ``inspect-db verdict`` calls :func:`check_host`. It checks permissions and free space,
 and looks for an interrupted ``cursus replace``, the command that swaps a recovered directory into
-place. :func:`warn_of_links` looks for hard links. Each result is an optional step, with a text and
-a shell command.
+place. Each result is an optional step, with a text and a shell command.
 
 The steps are optional because they depend on this account and this machine: an investigator's
 read-only copy is normal. For the same reason, they are never stored. The checks write nothing.
@@ -30,19 +29,14 @@ from cursus.host.room import DiskSpace
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
-from cursus.replay.written_files import (
-    describe_links,
-    find_linked_files,
-    format_separate_command,
-    list_written_files,
-)
+from cursus.replay.written_files import list_written_files
 from inspect_db.check.assessment import Assessment, Incident, Offer
 from inspect_db.check.steps import PlannedStep, to_rows
 lazy from cursus.evidence.ownership import explain_protected_path
 lazy from inspect_db.incident import output_folder
 
 #: The kinds of the optional steps that this module creates.
-KINDS: Final = frozenset({"permissions", "space", "unfinished_replace", "hard_links"})
+KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
 #: A broker needs this much to write its checkpoints at startup, even if it is set to keep no
 #: reserve.
 _LEAST_BYTES: Final = 1 << 16
@@ -90,17 +84,6 @@ def check_host(
         yield _offer_free_space(root, shortage, space, evidence, plan, settings)
     yield from _offer_permissions(root, access.guess_broker_account(root), evidence, plan)
     yield from _offer_unfinished_replace(evidence, plan, config)
-
-
-def warn_of_links(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
-    """Yield one warning for all files through which a broker would write to another place."""
-    if paths := find_linked_files(evidence, plan):
-        if plan.in_use:
-            advice = "Do not rely on such a backup. Stop the broker, and separate the files:"
-        else:
-            advice = "Separate the files, as their owner or as root:"
-        command = format_separate_command(evidence.log_dir)
-        yield Offer("hard_links", f"{describe_links(paths)} {advice}", command)
 
 
 def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:

@@ -60,7 +60,6 @@ _HOST_FIXES: Final = {
     "space": "free some disk space",
     "permissions": "correct the permissions or the mount",
     "unfinished_replace": "finish the interrupted `cursus replace`",
-    "hard_links": "separate the hard links",
 }
 _OVERDUE: Final = "Overdue segments"
 _OPTIONAL: Final = "Optional steps"

@@ -1,4 +1,4 @@
-"""Another program deletes, moves or replaces the files of a running engine."""
+"""Another program deletes, moves, replaces or resizes the files of a running engine."""
 
 import io
 import os
@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.rides import verdict_document
 from support.upkeep_help import (
     COMPACTS,
     DELETES,
@@ -135,6 +136,60 @@ def test_a_loss_during_the_fsync_is_refused_and_the_earlier_bytes_are_saved(
     assert caplog.text.count(f"has saved it as {copy}.") == 1
 
 
+RESIZES = {
+    "emptied": lambda _: b"",
+    "one_byte_less": lambda content: content[:-1],
+    "one_byte_more": lambda content: content + b"x",
+    "many_bytes_more": lambda content: content + b"x" * 5000,
+}
+
+
+@pytest.mark.parametrize(
+    ("write", "resize"),
+    [
+        *((publish, how) for how in RESIZES),
+        *((write, how) for write in (commit, begin) for how in ("emptied", "one_byte_more")),
+        (snapshot, "one_byte_more"),
+    ],
+)
+def test_no_write_is_acknowledged_after_a_change_of_size(logs, engine, caplog, write, resize):
+    path = find_file(logs, write)
+    path.write_bytes(left := RESIZES[resize](path.read_bytes()))
+    with pytest.raises(StoreError, match="another program"):
+        write(engine.storage, 2)
+    with pytest.raises(StoreError):
+        write(engine.storage, 3)
+    engine.runtime.close()
+    assert path.read_bytes() == left
+    assert list_rescued(logs) == {}
+    assert caplog.text.count(f"another program has changed the size of {path}.") == (
+        0 if write is snapshot else 1  # a closed file may have been replaced as well
+    )
+
+
+@pytest.mark.parametrize("resize", ["emptied", "one_byte_more"])
+def test_a_change_of_size_during_the_fsync_costs_no_further_bytes(logs, engine, resize):
+    left = []
+
+    def strike(operation):
+        if (operation.kind, operation.path) == ("fsync", str(logs / LOG)) and not left:
+            left.append(RESIZES[resize]((logs / LOG).read_bytes()))
+            (logs / LOG).write_bytes(left[0])
+
+    engine.world.before = strike
+    with pytest.raises(StoreError, match="another program"):
+        publish(engine.storage, 2)
+    assert [(logs / LOG).read_bytes()] == left
+
+
+def test_the_upkeep_notices_an_emptied_log_and_the_verdict_counts_its_records(logs, engine):
+    os.truncate(logs / LOG, 0)
+    engine.after(MINUTE)
+    assert not engine.storage.partition("orders", 0).writable
+    engine.runtime.close()
+    assert verdict_document(logs)["data_may_be_missing"]
+
+
 @pytest.mark.parametrize("accident", [delete, put_back_shorter])
 @pytest.mark.parametrize(
     "use", [snapshot, lambda it, _: it.aggregates("carts", 0).snapshot(b"cart")]
@@ -253,7 +308,7 @@ def test_no_topic_ends_while_the_lost_journal_may_refer_to_it(logs, engine):
 
 
 def test_a_copy_respects_the_reserve(logs, tmp_path, caplog, monkeypatch):
-    settings = replace(SETTINGS, log=replace(SMALL, min_free_bytes=1000))
+    settings = replace(SETTINGS, log=replace(SMALL, min_free_bytes=1000, min_free_percent=0))
     with store(logs, ManualMachine(), settings) as engine:
         prepare(engine.storage)
         before = (logs / LOG).read_bytes()
@@ -433,7 +488,9 @@ def test_logs_that_are_moved_to_the_old_name_of_the_working_directory_are_lost(r
 @pytest.mark.parametrize(("log_dir", "change"), [("logs", leave_it), ("../logs", move_it_down)])
 def test_an_open_log_is_still_watched_while_its_path_leads_elsewhere(run, caplog, log_dir, change):
     logs = Path(log_dir).resolve()
-    with store(log_dir, ManualMachine()) as engine:
+    # The free space cannot be measured at such a path.
+    settings = replace(SETTINGS, log=replace(SMALL, min_free_bytes=0, min_free_percent=0))
+    with store(log_dir, ManualMachine(), settings) as engine:
         prepare(engine.storage)
         change(run)
         publish(engine.storage, 2)

@@ -1,31 +1,38 @@
-"""The start and the verdict warn of files that the broker shares, and their advice works."""
+"""A broker separates a file with a hard link before it changes it, and so does a command."""
 
+import asyncio
+import errno
 import json
+import logging
 import os
-import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from itertools import count
+from unittest.mock import ANY
 
 import pytest
 from support.rides import verdict_document
+from support.upkeep_help import COMPACTS, DELETES, MINUTE, ManualMachine, store
 
 from cursus import layout
 from cursus.backup.editing import EditError
 from cursus.backup.separate_links import separate_links
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings
 from cursus.cli import storage as storage_cli
 from cursus.formats.record import Record
 from cursus.storage.disk.durable import Durable
-from inspect_db.cli.program import run
+from cursus.storage.disk.in_place import open_to_change
+from cursus.storage.errors import StoreError
 
 SETTINGS = Settings.from_settings({"log_index_size_bytes": 1 << 20})
 CLOSED, ACTIVE = (f"orders/{layout.segment_log(0, base)}" for base in (0, 1))
+SNAPSHOTS = "carts/partition_0/partition_0_snapshots.dat"
 
 
 def write(logs, version):
-    """Append to every kind of file."""
     with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
         storage = runtime.storage
         if version == 1:
@@ -34,11 +41,23 @@ def write(logs, version):
             storage.register_group("billing", "orders", 1)
             storage.publish("orders", 0, [Record(payload=b"first")])
             storage.partition("orders", 0).roll()
-        storage.publish("orders", 0, [Record(payload=bytes(5000))] * 3)
-        storage.commit_offsets("billing", "orders", {0: version})
-        event = Record(payload=b"tea", key=b"ann", aggregate_version=version, event_type=b"Added")
-        storage.append_event("carts", 0, event)
-        storage.save_aggregate_snapshot("carts", 0, b"ann", version, b"tea")
+        append(storage, version)
+
+
+def append(storage, version):
+    """Append to every kind of file."""
+    storage.publish("orders", 0, [Record(payload=bytes(5000))] * 3)
+    storage.commit_offsets("billing", "orders", {0: version})
+    event = Record(payload=b"tea", key=b"ann", aggregate_version=version, event_type=b"Added")
+    storage.append_event("carts", 0, event)
+    storage.save_aggregate_snapshot("carts", 0, b"ann", version, b"tea")
+    now = storage.inner.machine.moment()
+    state = {"id": f"tx-{version}", "producer": "p", "revision": 1, "state": "aborted"}
+    storage.journal_append(state | {"created_at": now, "updated_at": now})
+
+
+def read_all(storage):
+    return [it.payload for it in storage.partition("orders", 0).records()]
 
 
 @pytest.fixture
@@ -62,70 +81,164 @@ def describe(path):
     return status.st_mode, status.st_mtime_ns, status.st_uid, status.st_gid
 
 
-def list_warnings(logs):
-    return [it for it in verdict_document(logs)["offers"] if it["kind"] == "hard_links"]
+def read_bytes(root):
+    return {name: content for name, (content, _) in read_files(root).items()}
 
 
-def follow(command):
-    program, *words = shlex.split(command)
-    assert program == "cursus-storage"
-    return storage_cli.main(words)
+def read_payloads(logs):
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        return read_all(runtime.storage)
 
 
-def test_after_the_advice_the_broker_leaves_the_linked_copy_alone(logs, capsys, caplog):
+def separate(logs):
+    return storage_cli.main(["links", "separate", "--log-dir", str(logs)])
+
+
+def test_a_broker_leaves_a_linked_copy_alone(logs, caplog):
     if os.geteuid() == 0:
         os.chown(logs / ACTIVE, 1234, 1234)
+    (logs / ACTIVE).chmod(0o640)
+    mode, _, *owner = describe(logs / ACTIVE)
     before, linked = read_files(logs), link_tree(logs)
-    assert run(["verdict", str(logs), "--strict"]) == 0
-    assert "Before you start a broker here" in capsys.readouterr().out
-    (warning,) = list_warnings(logs)
-    assert f"files have hard links, such as {ACTIVE}." in warning["text"]
-
-    assert follow(warning["command"]) == 0
-    assert ACTIVE in json.loads(capsys.readouterr().out)["separated"]
-    assert read_files(logs) == before
-    assert (logs / CLOSED).samefile(linked / CLOSED)
-    assert (logs / layout.index_of_log(ACTIVE)).stat().st_blocks * 512 < 1 << 16
-    assert list_warnings(logs) == []
+    assert verdict_document(logs)["offers"] == []
     write(logs, version=2)
     assert read_files(linked) == before
-    assert "hard link" not in caplog.text
+    assert describe(logs / ACTIVE) == (mode, ANY, *owner)
+    assert (logs / CLOSED).samefile(linked / CLOSED)
+    assert (logs / layout.index_of_log(ACTIVE)).stat().st_blocks * 512 < 1 << 16
+    assert [it for it in caplog.records if it.levelno >= logging.WARNING] == []
+    assert read_payloads(logs) == [b"first", *[bytes(5000)] * 6]
+    assert verdict_document(logs)["verdict"] == "starts_clean"
 
 
-def test_a_start_warns_once_and_the_advice_waits_for_its_end(logs, caplog, capsys):
-    link_tree(logs)
+def test_a_separated_log_keeps_its_age(logs):
+    os.utime(logs / ACTIVE, ns=(0, 1_700_000_000_123_456_789))
+    linked = link_tree(logs)
+    read_payloads(logs)
+    assert not (logs / ACTIVE).samefile(linked / ACTIVE)
+    assert (logs / ACTIVE).stat().st_mtime_ns == 1_700_000_000_123_456_789
+
+
+def test_the_repairs_of_a_start_stay_out_of_a_linked_copy(logs):
+    for name in (ACTIVE, layout.JOURNAL, SNAPSHOTS):
+        with (logs / name).open("ab") as file:
+            file.write(b"\0\0")
+    with (logs / ACTIVE).with_suffix(".crc").open("ab") as file:
+        file.write(bytes(24))
+    (logs / ACTIVE).chmod(0o400)
+    before, linked = read_files(logs), link_tree(logs)
+    assert verdict_document(logs)["verdict"] == "starts_with_repairs"
+    write(logs, version=2)
+    assert read_files(linked) == before
+    assert verdict_document(logs)["verdict"] == "starts_clean"
+
+
+def test_a_truncation_into_a_closed_segment_stays_out_of_a_linked_copy(logs):
     with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
-        assert runtime.ready
-        (message,) = [it.message for it in caplog.records if it.levelname == "WARNING"]
-        (warning,) = list_warnings(logs)
-        assert "Stop the broker" in warning["text"]
-        assert message.endswith(f": {warning['command']}")
-        assert follow(warning["command"]) == 1
+        orders = runtime.storage.partition("orders", 0)
+        orders.roll()
+        before, linked = read_files(logs), link_tree(logs)
+        orders.truncate(2)
+    assert read_files(linked) == before
+    assert read_payloads(logs) == [b"first", bytes(5000)]
+
+
+def test_retention_and_compaction_leave_the_modes_of_a_linked_copy_alone(tmp_path):
+    with store(logs := tmp_path / "logs", ManualMachine()) as engine:
+        engine.storage.create_topic("expiring", DELETES)
+        engine.storage.create_topic("table", COMPACTS)
+        engine.fill("expiring", 5)
+        engine.fill("table", 5, b"key")
+        before, linked = read_files(logs), link_tree(logs)
+        engine.after(10 * MINUTE)
+        assert engine.upkeep.counts["retention", "removed"]
+        assert engine.upkeep.counts["compaction", "rewritten"]
+    assert read_files(linked) == before
+
+
+def test_links_that_are_made_to_open_files_keep_their_bytes(logs):
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        append(runtime.storage, version=2)
+        before, linked = read_bytes(logs), link_tree(logs)
+        append(runtime.storage, version=3)
+    assert read_bytes(linked) == before
+    assert read_payloads(logs) == [b"first", *[bytes(5000)] * 9]
+    verdict = verdict_document(logs)
+    assert (verdict["verdict"], verdict["unchecked_records"]) == ("starts_clean", 0)
+
+
+def test_a_partition_is_refused_until_its_copy_fits(logs, monkeypatch):
+    before, linked = read_files(logs), link_tree(logs)
+
+    async def open_twice():
+        async with await Runtime.start(logs, SETTINGS) as runtime:
+            log = runtime.storage.topics.partition("orders", 0).log
+            with monkeypatch.context() as patch:
+                patch.setattr(Durable, "free_bytes", lambda *_: 20_000)
+                with pytest.raises(StoreError, match=r"has a hard link.*Free up space") as error:
+                    await log.open()
+            assert error.value.code == "partition_open_failed"
+            await log.open()
+
+    asyncio.run(open_twice())
+    assert not (logs / ACTIVE).samefile(linked / ACTIVE)
+    assert read_files(linked) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [False, True], ids=["full_disk", "kill"])
+@pytest.mark.parametrize("name", [ACTIVE, layout.JOURNAL, SNAPSHOTS])
+def test_a_broker_starts_after_a_separation_that_failed_at_any_moment(name, is_killed, logs):
+    path, content = str(logs / name), (logs / name).read_bytes()
+    for moment in count():
+        os.link(path, link := logs.with_name(f"link-{moment}"))
+        steps = count()
+
+        def fail(_operation, moment=moment, steps=steps):
+            step = next(steps)
+            # After a kill, nothing removes the unfinished copy.
+            if step == moment or (is_killed and step > moment):
+                raise OSError(errno.ENOSPC, "No space left on device")
+
+        with suppress(OSError), open_to_change(Durable(fail), path):
+            if next(steps) <= moment:
+                break
+        assert is_killed or not list(logs.rglob("*.compacting"))
+        assert not verdict_document(logs)["data_may_be_missing"]
+        with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+            read_all(runtime.storage)
+            assert runtime.storage.aggregates("carts", 0).snapshot(b"ann") is not None
+        assert ((logs / name).read_bytes(), link.read_bytes()) == (content, content)
+        assert not list(logs.rglob("*.compacting"))
+    assert moment > 4
+
+
+def test_a_copy_is_durable_before_and_after_it_gets_its_name(logs):
+    link_tree(logs)
+    operations = []
+    open_to_change(Durable(operations.append), str(logs / ACTIVE)).close()
+    assert [it.kind for it in operations[-3:]] == ["fsync", "rename", "sync_directory"]
+
+
+def test_the_command_separates_the_files_in_advance(logs, capsys):
+    before, linked = read_files(logs), link_tree(logs)
+    with BlockingRuntime.start(str(logs), SETTINGS):
+        assert separate(logs) == 1
         assert "a broker holds it" in capsys.readouterr().err
-        assert (logs / ACTIVE).stat().st_nlink == 2
-    assert follow(warning["command"]) == 0
+    assert separate(logs) == 0
+    assert ACTIVE in json.loads(capsys.readouterr().out)["separated"]
+    assert read_files(logs)[ACTIVE] == before[ACTIVE]
+    assert not (logs / ACTIVE).samefile(linked / ACTIVE)
+    assert (logs / CLOSED).samefile(linked / CLOSED)
 
 
-def test_links_to_files_that_never_change_in_place_get_no_warning(logs, caplog):
+def test_the_command_copies_no_file_that_never_changes_in_place(logs):
+    (logs / layout.LOG_DIR_LOCK).unlink()
     shutil.copytree(logs / "carts", logs / "orphan")
     stay = [*logs.glob("orders/*0.log"), *logs.glob("*/*.hwm"), logs / layout.MANIFEST]
     for number, path in enumerate([*stay, *logs.glob("orphan/**/*.*")]):
         os.link(path, logs.with_name(f"link-{number}"))
-    assert list_warnings(logs) == []
-    shutil.rmtree(logs / "orphan")
-    write(logs, version=2)
-    assert "hard link" not in caplog.text
-
-
-def test_a_backup_gets_the_warning_only_as_the_directory_of_a_broker(logs, capsys):
-    (logs / layout.LOG_DIR_LOCK).unlink()
-    (logs / layout.CHECKSUM_LIST).touch()
-    link_tree(logs)
-    assert list_warnings(logs) == []
-    (config := logs.with_name("broker.yaml")).write_text(json.dumps({"log_dir": str(logs)}))
-    run(["verdict", str(logs), "--json", "--config", str(config)])
-    (warning,) = json.loads(capsys.readouterr().out)["offers"]
-    assert follow(warning["command"]) == 0
+    assert list(separate_links(Durable(), str(logs))) == []
     assert not (logs / layout.LOG_DIR_LOCK).exists()
 
 
@@ -138,7 +251,7 @@ def test_a_broker_that_starts_meanwhile_keeps_its_files(logs):
         next(separated)
 
 
-def test_each_copy_is_durable_before_and_after_it_gets_its_name(logs):
+def test_the_command_syncs_each_copy_and_its_name(logs):
     os.link(logs / ACTIVE, logs.with_name("link"))
     operations = []
     assert list(separate_links(Durable(operations.append), str(logs))) == [ACTIVE]
@@ -147,34 +260,3 @@ def test_each_copy_is_durable_before_and_after_it_gets_its_name(logs):
     operations.clear()
     assert list(separate_links(Durable(operations.append), str(logs))) == []
     assert str(logs / "orders") in {it.path for it in operations}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "path", [ACTIVE, layout.JOURNAL, "carts/partition_0/partition_0_snapshots.dat"]
-)
-def test_a_separation_that_is_killed_at_any_moment_can_be_repeated(path, logs):
-    before = read_files(logs)
-    for moment in count():
-        link = logs.with_name(f"link-{moment}")
-        os.link(logs / path, link)
-        steps = count()
-
-        def stop(_operation, moment=moment, steps=steps):
-            if next(steps) >= moment:  # the removal of the temporary file fails too
-                raise KeyboardInterrupt
-
-        try:
-            list(separate_links(Durable(stop), str(logs)))
-            break
-        except KeyboardInterrupt:
-            pass
-        assert before.items() <= read_files(logs).items()
-        verdict = verdict_document(logs)
-        assert verdict["verdict"] in {"starts_clean", "starts_with_repairs"}
-        assert not verdict["data_may_be_missing"]
-        for warning in list_warnings(logs):
-            assert follow(warning["command"]) == 0
-        assert read_files(logs) == before
-        assert not (logs / path).samefile(link)
-    assert moment > 4

@@ -24,9 +24,10 @@ class SyncWatch:
         self._root = os.path.realpath(root)
         self._synced = dict(map(_read_state, self._list_paths()))
         self._steps = []
-        self._real_pwrite = os.pwrite
+        self._real_pwrite, self._real_write = os.pwrite, os.write
         monkeypatch.setattr(os, "fsync", self._fsync)
         monkeypatch.setattr(os, "pwrite", self._pwrite)
+        monkeypatch.setattr(os, "write", self._write)
         for name in ("rename", "replace"):
             self._watch_calls(monkeypatch, name, "rename", lambda _, target, **__: target)
         for name in ("unlink", "rmdir", "mkdir"):
@@ -72,6 +73,11 @@ class SyncWatch:
         self._add_step("write", os.readlink(f"/proc/self/fd/{descriptor}"))
         self._synced.pop(os.fstat(descriptor).st_ino, None)  # its size may stay the same
         return self._real_pwrite(descriptor, data, position)
+
+    def _write(self, descriptor, data):
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # and not the pipe that wakes a loop
+            self._add_step("write", os.readlink(f"/proc/self/fd/{descriptor}"))
+        return self._real_write(descriptor, data)
 
     def _add_step(self, action, path):
         self._steps.append((action, os.path.relpath(path, self._root), self.unsynced()))

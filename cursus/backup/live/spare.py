@@ -20,13 +20,13 @@ from cursus.backup import trees
 from cursus.backup.channel import OpenFile
 from cursus.backup.copy_files import BackupError, read_chunks
 from cursus.backup.live.state import CopiedFile, State, read_document, write_document
-from cursus.evidence.live_copy import BACKUP, STATE
+from cursus.evidence.live_copy import BACKUP, STATE, UNFINISHED
 from cursus.formats.recovery import checksum_list
 from cursus.host.attributes import Attributes, remove_default_access_list
 from cursus.host.threads import MANY_FILES, for_each_file
 from cursus.storage.disk.durable import FILE_MODE, Durable
+from cursus.storage.disk.in_place import open_to_change
 
-_UNFINISHED: Final = "unfinished.json"
 _INCOMING: Final = "incoming"
 #: Many dirty pages would make the kernel slow down the broker's writes too.
 _MAX_UNSYNCED_BYTES: Final = 32 << 20
@@ -34,7 +34,7 @@ _MAX_UNSYNCED_BYTES: Final = 32 << 20
 
 def is_side(path: Path) -> bool:
     """Has an update created this directory?"""
-    names = (STATE, _UNFINISHED, layout.temporary_file_name(_UNFINISHED))
+    names = (STATE, UNFINISHED, layout.temporary_file_name(UNFINISHED))
     return path.is_dir() and (not os.listdir(path) or any((path / it).exists() for it in names))
 
 
@@ -69,13 +69,13 @@ class Spare:
         self.group = side.stat().st_gid
         self._was_finished = (side / STATE).exists()
         if self._was_finished:
-            disk.rename(str(side / STATE), str(side / _UNFINISHED))
+            disk.rename(str(side / STATE), str(side / UNFINISHED))
             trees.sync_folders(disk, str(side))
         try:
-            self._vouched = read_document(side / _UNFINISHED, State)
+            self._vouched = read_document(side / UNFINISHED, State)
         except FileNotFoundError, BackupError:
             self._vouched = State()
-            write_document(disk, side / _UNFINISHED, self._vouched)
+            write_document(disk, side / UNFINISHED, self._vouched)
         self.discard_incoming()
         #: The sizes of the entries, as they were before this update.
         self.sizes = dict(list_sizes(self._backup))
@@ -145,9 +145,9 @@ class Spare:
     ) -> None:
         """Append to the first ``keep`` bytes of a file. :meth:`_sync_files` makes that durable."""
         path, exists = str(target), os.path.lexists(target)
-        if exists:
+        if exists and os.lstat(path).st_nlink == 1:  # or it is about to be separated
             self._attributes.set_mode(path, mode | FILE_MODE)  # a closed segment is read-only
-        with self._disk.open(path) if exists else self._disk.create(path) as file:
+        with open_to_change(self._disk, path, keep) if exists else self._disk.create(path) as file:
             if file.size != keep:
                 file.truncate(keep)
             for data in pieces:
@@ -173,7 +173,7 @@ class Spare:
         self._sync_files()
         if state != self._vouched:
             # This comes before the moves, or the old state would vouch for the new files.
-            write_document(self._disk, self._side / _UNFINISHED, state)
+            write_document(self._disk, self._side / UNFINISHED, state)
         for path, staged in self.staged.items():
             self._disk.rename(str(staged), str(self._backup / path))
             self._changed_directories.add(os.path.dirname(path))
@@ -193,7 +193,7 @@ class Spare:
         self._attributes.set_time(str(self._backup), began_ns)  # `--history` sorts by it
         trees.sync_folders(disk, str(self._backup), self._changed_directories - {""})
         trees.sync_folders(disk, str(self._side))
-        disk.rename(str(self._side / _UNFINISHED), str(self._side / STATE))
+        disk.rename(str(self._side / UNFINISHED), str(self._side / STATE))
         trees.sync_folders(disk, str(self._side))
 
     def discard_incoming(self) -> None:

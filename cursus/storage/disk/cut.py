@@ -43,6 +43,7 @@ from cursus.storage.disk.durable import (
     ReadableFile,
     WritableFile,
     find_descriptor,
+    follow_end,
     keep_appended,
 )
 from cursus.storage.disk.executor import DoneCallback, Executor, Job
@@ -506,6 +507,9 @@ class _WatchedFile:
 
     def keep_appended(self) -> None:
         keep_appended(self._file)
+
+    def follow_end(self) -> None:
+        follow_end(self._file)
 
     def fileno(self) -> int:
         return find_descriptor(self._file)

@@ -1,4 +1,4 @@
-"""Notice that another program has deleted, moved or replaced a file to which the engine appends.
+"""Notice that another program has deleted, replaced, resized or linked a file that is appended to.
 
 Writes and fsyncs of a deleted file succeed, but its data vanishes when it is closed. So each active
 log, the journal and each snapshot file has a :class:`FileGuard`, which its store asks between an
@@ -10,16 +10,20 @@ A file is *lost* if its name no longer leads to it:
   NFS renames a deleted file that is open, and a backup with hard links keeps the count above 0.
 * A closed file is recognised by its size, because many shares give it a new inode number.
 
+An open file is also lost if its size has changed. The ``lstat`` that checks its name shows that
+too, and whether it has got a hard link (``in_place``).
+
 A lost file stays lost until a restart. If it is open, the guard keeps it open until then, because
 that may be the last copy, and passes it to ``rescue``.
 
 Source: docs/spec/broker.md, section 9.4.
 """
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from cursus.storage.disk.durable import WritableFile
+from cursus.storage.disk.durable import FileLinkedError, WritableFile, follow_end
 from cursus.storage.disk.open_file import OpenFile
 from cursus.storage.disk.rescue import Rescue, Rescuer
 from cursus.storage.errors import FileLostError
@@ -60,14 +64,32 @@ class FileGuard:
         """Watch a file that the store has just opened, instead of the previous one."""
         self._file, self.path, self.size = file, path, size
         self._open_file = OpenFile.of(file, path, self._rescuer.base_directory)
+        if self._open_file is not None:
+            follow_end(file)
 
     def confirm_synced(self) -> None:
-        """Permit the store to acknowledge what it has synced. Raises :class:`FileLostError`."""
+        """Permit the store to acknowledge what it has synced. Raises :class:`FileLostError`.
+
+        Raises :class:`FileLinkedError` after it has taken the new bytes back from a file with a
+        hard link. The store can then open the file again, which separates it, and repeat the write.
+        """
+        file, open_file = self._file, self._open_file
+        assert file is not None
         # Every write comes here, so the usual case saves the calls of a full check.
-        if self.is_lost or self._open_file is None or not self._open_file.has_its_name():
+        if self.is_lost or open_file is None or not open_file.is_untouched(file.size):
             self.check()
-        assert self._file is not None
-        self.size = self._file.size
+            if open_file is not None:
+                self._check_size_and_links(file, open_file.read_status())
+        self.size = file.size
+
+    def _check_size_and_links(self, file: WritableFile, status: os.stat_result) -> None:
+        if status.st_size != file.size:
+            self._begin_rescue()
+            raise FileLostError.of(self.path)
+        has_appended = file.size != self.size
+        if status.st_nlink > 1 and has_appended:
+            self._remove_unacknowledged()
+            raise FileLinkedError(self.path)
 
     def check(self) -> None:
         """Raise :class:`FileLostError` if the file is lost. The first time, rescue it."""
@@ -81,7 +103,8 @@ class FileGuard:
         """Does the file seem lost? Beside a job, the store's own changes can be the reason."""
         open_file, size = self._open_file, self.size
         if open_file is not None and open_file.is_recognisable:
-            return not open_file.has_its_name()
+            # Surplus bytes can be from a failed write, so only a successful one looks for them.
+            return not open_file.has_its_name() or open_file.is_shorter_than(size or 0)
         if size is None or self._rescuer.base_directory.is_left():
             return False
         try:
@@ -97,11 +120,22 @@ class FileGuard:
         size = self.size or 0
         self._rescue = Rescue(self._rescuer, self.path, size, self._open_file, self._leave_traces)
         # As after a failed fsync, a refused request must not come back with the file.
-        if self._file is not None and self._file.size > size:
-            with suppress(OSError):
-                self._file.truncate(size)
-                self._file.fsync()
+        with suppress(OSError):
+            self._remove_unacknowledged()
         self._rescue.attempt(is_last=False)
+
+    def _remove_unacknowledged(self) -> None:
+        """Remove what the store has appended after ``size``, but no bytes of another program."""
+        file, open_file = self._file, self._open_file
+        if file is None or (appended := file.size - (self.size or 0)) <= 0:
+            return
+        real_size = file.size
+        if open_file is not None:
+            real_size = open_file.read_status().st_size
+            if real_size != file.size and not open_file.ends_with_own_write():
+                return
+        file.truncate(max(real_size - appended, 0))
+        file.fsync()
 
     def release(self, *, after_failure: bool = False) -> None:
         """Close the file until the store needs it again, unless it is lost."""

@@ -79,8 +79,20 @@ class OpenFile:
         """The path at which other processes on Linux can read the file."""
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
+    def is_untouched(self, size: int) -> bool:
+        """Does one ``lstat`` prove that the file has this size, its name, and no other name?
+
+        Every acknowledgement waits for this.
+        """
+        try:
+            named = os.lstat(self._encoded_path)
+        except OSError:
+            return False
+        is_same_file = named.st_ino == self._inode and named.st_dev == self._device
+        return is_same_file and named.st_size == size and named.st_nlink <= 1
+
     def has_its_name(self) -> bool:
-        """Does the path still lead to this file? Every acknowledgement waits for this."""
+        """Does the path still lead to this file?"""
         if self._may_be_at(self._encoded_path):
             return True
         # A program can go on writing to an open file after it has left its working directory.
@@ -105,6 +117,20 @@ class OpenFile:
             if not is_stand_in and os.path.samestat(os.lstat(path), os.fstat(self._descriptor)):
                 return path
         return None
+
+    def read_status(self) -> os.stat_result:
+        """Return the status of the file, wherever it is now."""
+        return os.fstat(self._descriptor)
+
+    def is_shorter_than(self, size: int) -> bool:
+        """Has the file fewer bytes? Beside a job, it may have been closed in the meantime."""
+        with suppress(OSError):
+            return self.read_status().st_size < size
+        return False
+
+    def ends_with_own_write(self) -> bool:
+        """Did the last write through this descriptor end where the file ends now?"""
+        return os.lseek(self._descriptor, 0, os.SEEK_CUR) == self.read_status().st_size
 
     def pread(self, length: int, position: int) -> bytes:
         """Read at most ``length`` bytes."""

@@ -34,6 +34,7 @@ _CHUNK_BYTES: Final = 4 << 20
 _RUN_VERDICT: Final = "run `inspect-db verdict` with --config, and follow its steps"
 #: Even if this file is safe, a stop can destroy another one.
 _ADVICE: Final = f"Before you stop or start the broker, {_RUN_VERDICT}"
+_PASS_BACKUPS: Final = "Pass each backup with --fill-from"
 _logger = logging.getLogger(__name__)
 
 
@@ -94,7 +95,15 @@ class Rescue:
             epoch = manifest.find_epoch(self._topic)
             if epoch is None:  # a client is deleting or truncating the topic
                 return
-        if self._source is not None and (new_path := self._source.find_current_path()):
+        source = self._source
+        if source is not None and source.is_recognisable and source.has_its_name():
+            # The file itself has whatever is left of the data, so a copy would add nothing.
+            with suppress(OSError):
+                self._require_manifest()
+                self._leave_traces()
+            self._log(f"changed the size of {self._path}. {_ADVICE}. {_PASS_BACKUPS}")
+            return
+        if source is not None and (new_path := source.find_current_path()):
             self._log(f"moved {self._path} to {new_path}. Move it back, and restart the broker")
             return
         try:
@@ -118,7 +127,7 @@ class Rescue:
                 "snapshots again from the events"
             )
         if self._source is None or not self._size:
-            return f"{_ADVICE}. Pass each backup with --fill-from"
+            return f"{_ADVICE}. {_PASS_BACKUPS}"
         if is_last:
             return f"It closes the last copy now. Before you start the broker again, {_RUN_VERDICT}"
         name = "-".join(filter(None, [self._topic, os.path.basename(self._path)]))

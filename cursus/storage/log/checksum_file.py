@@ -15,9 +15,9 @@ from contextlib import suppress
 from cursus.formats.segment.record_checksums import SLOT, ChecksumFile, encode
 from cursus.storage.disk import descriptors
 from cursus.storage.disk.durable import FileSystem, WritableFile, find_descriptor
+from cursus.storage.disk.in_place import make_writable, open_to_change
 from cursus.storage.errors import reason
 from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
-from cursus.storage.log.truncation import make_writable
 
 _logger = logging.getLogger(__name__)
 
@@ -65,10 +65,10 @@ class ChecksumWriter:
             if stored.is_packed:
                 raise OSError(errno.EINVAL, "it belongs to a compacted segment")
             try:
-                self._file = fs.open(path)
+                self._file = open_to_change(fs, path)
             except PermissionError:
                 make_writable(fs, path)
-                self._file = fs.open(path)
+                self._file = open_to_change(fs, path)
         if self._file.size != size:
             self._file.truncate(size)  # records without a slot get zeros
         self._keeps_open = descriptors.can_spare(find_descriptor(self._file))
@@ -95,7 +95,7 @@ def cut_slots(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> Non
             is_packed = ChecksumFile(source.pread, source.size, base).is_packed
         if size > 0 and not is_packed:
             make_writable(fs, path)
-            with fs.open(path) as file:
+            with open_to_change(fs, path, keep=size) as file:
                 file.truncate(min(size, file.size))
                 file.fsync()
             return

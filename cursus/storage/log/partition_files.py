@@ -31,9 +31,10 @@ from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.retention_rules import Segment, count_expired
 from cursus.storage.checkpoint_store import replace_hwm_if_present, write_hwm
-from cursus.storage.disk.durable import FileSystem, discard
+from cursus.storage.disk.durable import FileLinkedError, FileSystem, discard
 from cursus.storage.disk.failed_syncs import SyncFailedError
 from cursus.storage.disk.file_guard import FileGuard
+from cursus.storage.disk.in_place import make_writable
 from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.disk.rescue import Rescuer
@@ -64,7 +65,7 @@ from cursus.storage.log.segment_files import (
     open_segment,
 )
 from cursus.storage.log.segment_listing import SegmentListing
-from cursus.storage.log.truncation import drop_tail, make_writable
+from cursus.storage.log.truncation import drop_tail
 from cursus.storage.log_settings import LogSettings
 
 #: Errors of opening or creating a file whose cause an operator can remove.
@@ -73,6 +74,7 @@ _RETRYABLE_ERRORS: Final = DESCRIPTOR_ERRORS | {
     errno.ENOMEM,
     errno.ENOSPC,
     errno.EDQUOT,
+    errno.EMLINK,
 }
 
 
@@ -219,6 +221,7 @@ class PartitionFiles:
             if active is not None:
                 active.close()
             self._release_lock()
+            self._synced_since_startup = False  # a separated file may have an unsynced name
             if isinstance(error, FileNotFoundError | NotADirectoryError) and not self._is_new:
                 self._guard.check()
             raise
@@ -330,6 +333,15 @@ class PartitionFiles:
 
     def write(self, batches: Sequence[PendingFrames]) -> None:
         """Write frames and sync them. If frames do not fit, begin a new segment first."""
+        while True:
+            try:
+                return self._write(batches)
+            except FileLinkedError:
+                # The guard has taken the frames back. Opening the files again separates them.
+                self._next, self._broken = self._synced_next, False
+                self._close_active()
+
+    def _write(self, batches: Sequence[PendingFrames]) -> None:
         self.open()
         if not batches:  # opening the files has already synced the existing records
             return

@@ -24,6 +24,7 @@ from typing import Final
 from cursus import layout
 from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
 from cursus.storage.disk.durable import FILE_MODE, FileSystem, discard
+from cursus.storage.disk.in_place import change_unshared_mode
 from cursus.storage.log.read import NO_ENDS, SegmentEnd, is_resized
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
@@ -120,8 +121,7 @@ def remove_segment(
     log = paths.log(base)
     index = paths.index(base)
     for path in (log, index):
-        if fs.status(path) is not None:
-            fs.change_mode(path, FILE_MODE)
+        change_unshared_mode(fs, path, FILE_MODE)
     has_index = fs.status(index) is not None
     if has_index:
         fs.rename(index, layout.deleted_file_name(index))
@@ -154,8 +154,7 @@ def _make_read_only(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
     if status is None or status.mode in {CLOSED_MODE, _OLDER_CLOSED_MODE}:
         return
     for path in (paths.log(base), paths.index(base)):
-        if fs.status(path) is not None:
-            fs.change_mode(path, CLOSED_MODE)
+        change_unshared_mode(fs, path, CLOSED_MODE)
 
 
 def read_segments(

@@ -24,6 +24,7 @@ from cursus import layout
 from cursus.formats.segment import offset_index
 from cursus.formats.segment.frames import RecordFrames
 from cursus.storage.disk.durable import FileSystem, WritableFile
+from cursus.storage.disk.in_place import open_to_change
 
 #: An index is read in pieces of this size, because most indexes have few entries and many zeros.
 _INDEX_CHUNK_BYTES: Final = 64 << 10
@@ -259,7 +260,7 @@ def open_segment(
     fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
 ) -> ActiveSegment:
     """Open the active segment. The index has zeros after its valid entries."""
-    log = fs.open(paths.log(base))
+    log = open_to_change(fs, paths.log(base))
     try:
         index, used_bytes, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
     except BaseException:
@@ -274,7 +275,7 @@ def _create_empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> Writabl
     If a crash has left an index without its log, this index is cleared and used.
     """
     is_new = fs.status(path) is None
-    index = fs.create(path) if is_new else fs.open(path)
+    index = fs.create(path) if is_new else open_to_change(fs, path, keep=0)
     try:
         if not is_new:
             index.truncate(0)
@@ -292,7 +293,7 @@ def _open_index(
     if fs.status(path) is None:
         return _create_empty_index(fs, path, sizes), 0, _NO_ENTRY
     used_bytes, last_entry = _find_valid_entries(fs, path, log_bytes, sizes)
-    return fs.open(path), used_bytes, last_entry
+    return open_to_change(fs, path), used_bytes, last_entry
 
 
 def _find_valid_entries(

@@ -8,10 +8,10 @@ segment that it would remove or shorten was compacted.
 Source: docs/spec/segments.md, section 15.
 """
 
-import stat
 from collections.abc import Callable, Sequence
 
-from cursus.storage.disk.durable import FILE_MODE, FileSystem
+from cursus.storage.disk.durable import FileSystem
+from cursus.storage.disk.in_place import make_writable, open_to_change
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
 
@@ -48,14 +48,7 @@ def drop_tail(
     for marker in listing.find_markers(target):
         fs.unlink(marker)
     make_writable(fs, paths.log(target))
-    with fs.open(paths.log(target)) as log_file:
+    with open_to_change(fs, paths.log(target), keep=size) as log_file:
         log_file.truncate(size)
         log_file.fsync()
     fs.sync_directory(paths.directory)
-
-
-def make_writable(fs: FileSystem, path: str) -> None:
-    """Restore the write permission, which a retention pass removes from closed segments."""
-    status = fs.status(path)
-    if status is not None and not status.mode & stat.S_IWUSR:
-        fs.change_mode(path, FILE_MODE)

@@ -50,9 +50,10 @@ from cursus.replay.checks.transactions import (
     without_topic,
 )
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
-from cursus.storage.disk.durable import FileSystem, WritableFile, discard
+from cursus.storage.disk.durable import FileLinkedError, FileSystem, WritableFile, discard
 from cursus.storage.disk.failed_syncs import UnsafePaths
 from cursus.storage.disk.file_guard import FileGuard
+from cursus.storage.disk.in_place import discard_unfinished_copy, open_to_change
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.rescue import Rescuer
 from cursus.storage.errors import FileLostError, StoreError, reason
@@ -154,11 +155,12 @@ class JournalStore:
         store._live_bytes = sum(state.lengths.values())
         store._frame_count = state.frames
         store._end = state.size
+        discard_unfinished_copy(files, store._path)
         try:
             if files.status(store._path) is None:
                 store._use_file(files.create(store._path))
             else:
-                file = store._use_file(files.open(store._path))
+                file = store._use_file(open_to_change(files, store._path))
                 if file.size != store._end:
                     file.truncate(store._end)
                 file.fsync()
@@ -240,7 +242,7 @@ class JournalStore:
             self._rewrite(self._states)
         try:
             self._tail_uncertain = True
-            written = self._write(items)
+            written = self._write(list(items))
         except OSError as error:
             self._release_file(after_failure=True)
             self._unsafe_paths.add_if_unsafe(error)
@@ -353,11 +355,28 @@ class JournalStore:
 
     # -- the file ----------------------------------------------------------------------
 
-    def _write(self, items: Iterable[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
+    def _write(self, items: list[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
         """Append and sync frames. Return each state to keep, with the length of its frame."""
-        if self._file is None or self.guard.is_lost:
-            self.guard.check()
-        file = self._file or self._use_file(self._files.open(self._path))
+        while True:
+            if self._file is None or self.guard.is_lost:
+                self.guard.check()
+            file = self._file or self._reopen_file()
+            try:
+                return self._append_frames(file, items)
+            except FileLinkedError:
+                # The guard has taken the frames back. Opening the file again separates it.
+                self._release_file(after_failure=False)
+
+    def _reopen_file(self) -> WritableFile:
+        try:
+            return self._use_file(open_to_change(self._files, self._path))
+        except OSError:
+            self._rename_uncertain = True  # a separated file may have an unsynced name
+            raise
+
+    def _append_frames(
+        self, file: WritableFile, items: Iterable[tuple[Transaction, bytes]]
+    ) -> list[tuple[Transaction, int]]:
         self._truncate_failed_append(file)
         written = []
         chunk = []

@@ -1,4 +1,4 @@
-"""A broker or a command that changes a live copy warns first, and never runs beside an update."""
+"""Only an update changes a live copy, and it never writes through a hard link."""
 
 import json
 import os
@@ -8,126 +8,98 @@ import signal
 from pathlib import Path
 
 import pytest
+from server.running import free_port
 
 from backup.live.conftest import read_numbers
 from cursus import layout
-from cursus.backup.copy_files import BackupError
-from cursus.backup.live import directory
-from cursus.broker import machine
+from cursus.backup.live.spare import Spare
 from cursus.broker.blocking import BlockingRuntime
-from cursus.cli import storage
-from cursus.evidence import live_copy
-from cursus.evidence.fs.directory_lock import lock_folder
-from cursus.storage.disk.locks import StorageLockedError
+from cursus.evidence.errors import LogDirectoryError
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(autouse=True)
-def no_waiting(monkeypatch):
-    monkeypatch.setattr(live_copy, "UPDATE_WAIT_SECONDS", 0)
-    monkeypatch.setattr(directory, "LOCK_SECONDS", 0)
+def read_tree(root):
+    return {it: it.is_file() and it.read_bytes() for it in root.rglob("*")}
 
 
-def start_and_get_warning(path, caplog):
-    caplog.clear()
-    with BlockingRuntime.start(str(path)) as runtime:
-        assert runtime.ready
-    (warning,) = [it.message for it in caplog.records if it.levelname == "WARNING"]
-    assert f"{path} is a live copy" in warning
-    return warning
-
-
-def test_a_broker_starts_with_a_warning_whose_command_restores_the_other_side(shop, caplog):
+def test_a_broker_refuses_a_live_copy_and_its_advice_restores_it(shop):
     shop.stop(signal.SIGKILL)
-    (command,) = re.findall("`(.*)`", start_and_get_warning(shop.backup, caplog))
-    assert f"--with {shop.folder}/a/backup " in command
-    shop.run(f"mkdir LOG_DIR; {command}; {command} --execute")
+    before = read_tree(shop.folder)
+    (shop.root / "alias").symlink_to(shop.backup)
+    inside = ["", "current", "current/backup", "a", "a/backup", "b/backup", "b/backup/new/logs"]
+    commands = set()
+    for path in [shop.root / "alias", *(shop.folder / it for it in inside)]:
+        with pytest.raises(LogDirectoryError, match="is a live copy") as error:
+            BlockingRuntime.start(str(path))
+        commands.update(re.findall("`(.*)`", str(error.value)))
+    assert read_tree(shop.folder) == before
+    (command,) = commands
+    shop.run(f"mkdir LOG_DIR; {command}")
     assert read_numbers(shop.root / "LOG_DIR") == shop.sent["orders"]
-    # The first side is no longer one to fall back on.
-    assert "no other side" in start_and_get_warning(shop.folder / "a/backup", caplog)
 
 
-def test_a_half_updated_side_is_not_named(shop, caplog):
-    (shop.folder / "a" / live_copy.STATE).unlink()
-    warning = start_and_get_warning(shop.backup, caplog)
-    assert "a/backup" not in warning
-    assert "`cursus replace`" in warning
-
-
-@pytest.mark.parametrize("is_first", [False, True])
-def test_a_broker_is_refused_while_an_update_runs(is_first, shop, monkeypatch):
-    if is_first:
-        (shop.root / "new").mkdir()
-        shop.copy = type(shop.copy)(str(shop.logs), str(shop.root / "new"))
-    switch_to = directory.CopyDirectory.switch_to
-
-    def start_and_switch(self, side):
-        with pytest.raises(StorageLockedError, match="an update is running"):
-            BlockingRuntime.start(str(side / "backup" if is_first else shop.backup))
-        switch_to(self, side)
-
-    monkeypatch.setattr(directory.CopyDirectory, "switch_to", start_and_switch)
-    shop.copy.update()
-    monkeypatch.undo()
-    shop.copy.update()
-
-
-def test_no_update_runs_once_a_start_has_begun(shop, monkeypatch, caplog):
-    lock_log_directory, side = machine.lock_log_directory, shop.backup.resolve()
-
-    def update_and_lock(log_dir):
-        assert "is a live copy" in caplog.text
-        with pytest.raises(directory.CopyInUseError):
-            shop.copy.update()
-        return lock_log_directory(log_dir)
-
-    monkeypatch.setattr(machine, "lock_log_directory", update_and_lock)
-    with BlockingRuntime.start(str(shop.backup)), pytest.raises(BackupError, match="has used"):
-        shop.copy.update()
-    assert shop.backup.resolve() == side
-
-
-def test_a_start_waits_for_an_update_that_ends_soon(shop, monkeypatch, caplog):
-    monkeypatch.setattr(live_copy, "UPDATE_WAIT_SECONDS", 60)
-    (update := lock_folder(shop.folder)).__enter__()
-
-    def finish_update(_seconds):
-        monkeypatch.undo()
-        shop.copy.directory.switch_to(shop.folder / "a")
-        update.__exit__(None, None, None)
-
-    monkeypatch.setattr(live_copy.time, "sleep", finish_update)
-    assert "/b/backup" in start_and_get_warning(shop.backup, caplog)
-
-
-def test_the_orphan_archive_warns_beside_its_usual_report(shop, capsys):
+def test_the_server_the_verdict_and_the_commands_refuse_it_alike(shop):
+    config = {"log_dir": str(shop.backup), "host": "127.0.0.1"}
+    config |= {it: free_port() for it in ("broker_port", "health_check_port", "exporter_port")}
+    (shop.root / "broker.json").write_text(json.dumps(config))
     shutil.copytree(shop.backup / "prices", shop.backup / "old")
-    words = ["orphan", "archive", "--log-dir", str(shop.backup), "--topic", "old"]
-    words += ["--archive-dir", str(shop.root / "archive")]
-    with lock_folder(shop.folder):
-        assert storage.main([*words, "--dry-run"]) == 0
-        assert f"warning: {shop.backup} is a live copy" in capsys.readouterr().err
-        assert storage.main(words) == 1
-        assert "an update is running" in capsys.readouterr().err
-    assert storage.main(words) == 0
-    output = capsys.readouterr()
-    assert list(json.loads(output.out)) == ["changed", "committed", "source", "destination"]
-    assert f"--with {shop.folder}/a/backup " in output.err
+    before = read_tree(shop.folder)
+    archive = f"cursus-storage orphan archive --log-dir {shop.backup} --topic old --archive-dir old"
+    for command in (
+        "cursus serve --config broker.json",
+        f"inspect-db verdict {shop.backup} --config broker.json",
+        archive,
+        f"{archive} --dry-run",
+        f"cursus-storage links separate --log-dir {shop.backup}",
+        f"cursus keep-record {shop.backup} --unmatched",
+    ):
+        said = shop.run(command, allowed=[1])
+        assert "is a live copy, which only its updates may change" in " ".join(said.split())
+    assert read_tree(shop.folder) == before
+    shutil.rmtree(shop.backup / "old")
+    shop.copy.update()
 
 
-def test_keep_record_warns_on_a_copy_that_it_does_not_refuse(shop):
-    command = "cursus keep-record live/current/backup --unmatched"
-    assert "warning" not in shop.run(command, allowed=[1])
-    (shop.backup / layout.LOG_DIR_LOCK).touch()
-    assert "warning: live/current/backup is a live copy" in shop.run(command)
+def test_a_broker_refuses_a_copy_during_its_first_update(shop, monkeypatch):
+    (shop.root / "new").mkdir()
+    copy = type(shop.copy)(str(shop.logs), str(shop.root / "new"))
+    finish = Spare.finish
+
+    def start_and_finish(*arguments):
+        with pytest.raises(LogDirectoryError, match="first update has not finished"):
+            BlockingRuntime.start(str(shop.root / "new/a/backup"))
+        monkeypatch.undo()
+        finish(*arguments)
+
+    monkeypatch.setattr(Spare, "finish", start_and_finish)
+    copy.update()
+    assert Spare.finish is finish
+
+
+def test_a_broker_starts_on_a_backup_of_a_live_copy_whatever_its_name(shop):
+    shop.run("mkdir a; cursus backup --log-dir live/current/backup -o a/backup")
+    assert read_numbers(shop.root / "a/backup") == shop.sent["orders"]
+
+
+def test_updates_leave_a_linked_copy_of_the_live_copy_alone(shop):
+    shop.run("cp -al live linked")
+    before = read_tree(shop.root / "linked")
+    for _ in range(2):
+        shop.send("orders")
+        shop.copy.update()
+    assert read_tree(shop.root / "linked") == before
+    shop.read_copy()
 
 
 def test_the_updates_go_on_after_hard_links_were_separated(shop):
     shop.stop()
-    shop.run("cp -al logs linked; cursus-storage links separate --log-dir logs")
-    assert not os.path.samefile(shop.logs / layout.JOURNAL, shop.root / "linked" / layout.JOURNAL)
+    shop.run("cp -al logs linked")
     shop.start()
+    assert not os.path.samefile(shop.logs / layout.JOURNAL, shop.root / "linked" / layout.JOURNAL)
+    shop.send("orders", 2)
+    shop.copy.update()
+    shop.run_frozen("cp -al logs linked-while-open")
     shop.send("orders", 2)
     shop.copy.update()
     assert shop.restore() == shop.sent["orders"]
@@ -140,14 +112,13 @@ def test_no_update_overwrites_the_side_of_a_first_update_that_a_broker_has_used(
     )
 
 
-def test_the_manual_moves_a_used_copy_with_its_later_records(shop, caplog):
+def test_a_side_that_an_earlier_release_has_used_opens_and_the_manual_moves_it(shop):
     shop.stop()
+    (shop.backup / layout.LOG_DIR_LOCK).touch()
     own_dir, shop.logs = shop.logs, shop.backup
     shop.start()
     shop.send("orders", 2)
     shop.stop()
-    warning = start_and_get_warning(shop.backup, caplog)
-    assert ("a/backup" in warning, "has already run on it" in warning) == (False, True)
     manual = Path(__file__).parents[3].joinpath("docs/rare-repairs.md").read_text()
     section = manual.partition("## A broker has started on a live copy")[2].partition("\n## ")[0]
     commands = "\n".join(re.findall("^    (.*)", section, re.MULTILINE))

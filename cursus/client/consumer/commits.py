@@ -10,14 +10,23 @@ Source: docs/spec/wire-v2.md, sections 8.4 and 8.5.
 import asyncio
 import itertools
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.subscription import Subscription
-from cursus.client.errors import CommitFenced, CursusError, Fenced, NotAccepted, OutcomeUnknown
+from cursus.client.errors import (
+    CommitFenced,
+    CursusError,
+    Fenced,
+    NotAccepted,
+    OutcomeUnknown,
+    Unavailable,
+    convert_error,
+    is_group_out_of_space,
+)
 
 log = logging.getLogger("cursus.client")
 
@@ -27,6 +36,8 @@ _MAX_COMMIT_OFFSETS: Final = 1024
 _MAX_REJOINS: Final = 5
 #: The shortest pause between two looks for offsets to commit, while there are none.
 _IDLE_COMMIT_SECONDS: Final = 0.05
+#: While the broker's disk is full, the time between two commits, and between two failed reads.
+_SHORTAGE_SECONDS: Final = 1.0
 
 
 class Committer:
@@ -51,6 +62,9 @@ class Committer:
         self._states = states
         #: The offsets that a close has failed to commit.
         self._failed_commits: dict[int, int] = {}
+        #: The error of the last automatic commit, if the broker's disk was too full for it.
+        self._shortage: CursusError | None = None
+        self._raise_again_at = 0.0
 
     async def send(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Send the offsets in chunks. If the member is fenced, request a rejoin and raise."""
@@ -145,26 +159,50 @@ class Committer:
             if (offset := state.skip_trailing_markers(state.processed)) > state.committed
         }
 
-    async def commit_periodically(self, seconds: float) -> None:
-        """Commit the processed offsets at this interval, and when ``requested`` is set."""
+    async def commit_periodically(self, seconds: float, on_shortage: Callable[[], None]) -> None:
+        """Commit the processed offsets at this interval, and when ``requested`` is set.
+
+        ``on_shortage`` is called when :meth:`require_space` has an error for the reads.
+        """
         pending: dict[int, int] = {}
         while True:
-            pause = seconds if pending else max(seconds, _IDLE_COMMIT_SECONDS)
+            if self._shortage is not None:
+                pause = _SHORTAGE_SECONDS
+            elif pending:
+                pause = seconds
+            else:
+                pause = max(seconds, _IDLE_COMMIT_SECONDS)
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self.requested.wait()
             self.requested.clear()
             pending = self.list_automatic()
-            if not pending:
-                continue
             try:
                 await self.send(pending, None)
+                self._shortage = None
             except CommitFenced as error:
                 log.warning(
                     "%s; joining again, to commit those that stay with this member", error.message
                 )
             except (NotAccepted, OutcomeUnknown) as error:
                 log.warning("offsets %s were not committed, and will be later: %s", pending, error)
+                if is_group_out_of_space(error.code, error.fields):
+                    self._shortage = error
+                    on_shortage()
+
+    async def require_space(self) -> None:
+        """Raise :class:`Unavailable` while the broker's disk is too full for automatic commits.
+
+        If the application read on, the group would get all those records again after its next
+        restart. An application that retries at once waits here, so its loop is no busy loop.
+        """
+        loop = asyncio.get_running_loop()
+        if self._shortage is not None and loop.time() < self._raise_again_at:
+            await asyncio.sleep(self._raise_again_at - loop.time())
+        if self._shortage is not None:
+            self._raise_again_at = loop.time() + _SHORTAGE_SECONDS
+            text = "the consumer reads on when its offsets can be committed"
+            raise convert_error(self._shortage, Unavailable, text)
 
     async def commit_until_deadline(self, timeout: float, deadline: float) -> dict[int, int]:
         """Commit the processed offsets during a close, and return those that have failed."""

@@ -144,14 +144,14 @@ class GroupAssignment:
     async def start(self, start: Start | None) -> None:
         """Join the group. A new group begins at ``start``, or else as the reset policy says."""
         self._start = start
-        await self.membership.start(wait_for_creator=start == "latest")
+        await self.membership.start(at_latest=start == "latest")
         if self.membership.handover_seconds is not None and self.membership.is_active:
             self.handover.start()
             await self.handover.wait_for_partitions()
             self._warn_of_slow_handover()
 
     async def handle_partition_count(self, count: int) -> None:
-        """Warn if the topic has partitions that the group does not read."""
+        """Warn if the group has not grown with its topic, as on a pattern or on upstream Cursus."""
         subscription, group_count = self._subscription, count
         assert subscription.group is not None
         if count > len(self.membership.assignment.partitions):
@@ -226,7 +226,7 @@ class GroupAssignment:
     async def _list_log_offsets(self) -> list[PartitionOffsets]:
         return await self._subscription.client.offsets(self._subscription.topic)
 
-    async def _apply_assignment(self, is_new_group: bool) -> None:
+    async def _apply_assignment(self, needs_start: bool) -> None:
         """Follow the response to a join, as the module's docstring describes."""
         if self._subscription.is_closed:
             return
@@ -241,7 +241,7 @@ class GroupAssignment:
         # A member can restore the commit of a dropped partition that is still assigned to it.
         partitions = sorted(held.union(set(dropped).intersection(assigned)))
         # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
-        if is_new_group:
+        if needs_start:
             commits = await self._prepare_new_group(partitions)
         else:
             commits = await self._subscription.fetch_committed(partitions)

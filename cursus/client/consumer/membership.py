@@ -20,21 +20,17 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from cursus.client.client import Client
 from cursus.client.errors import (
-    BrokerFailed,
-    Conflict,
     ConnectionFailed,
     CursusError,
     Fenced,
-    NotFound,
     OutcomeUnknown,
 )
 from cursus.client.network import responses
-from cursus.client.network.requests import LazyConnection, run_pipelined
+from cursus.client.network.requests import LazyConnection
 from cursus.client.network.responses import Assignment, GroupStatus
 from cursus.host.tasks import start_task
 from cursus.wire.arguments import (
@@ -43,6 +39,7 @@ from cursus.wire.arguments import (
     HOLDING_FIELD,
     MAX_HANDOVER_MS,
     REJOIN_FIELD,
+    START_FIELD,
     format_holding,
     format_offsets,
 )
@@ -52,9 +49,6 @@ log = logging.getLogger("cursus.client")
 
 #: If a heartbeat is late by more than this time, the application has blocked the event loop.
 _BLOCKED_SECONDS: Final = 2.0
-#: How long a member waits for the first commit of a group's creator, and how often it looks.
-_CREATOR_SECONDS: Final = 1.0
-_CREATOR_POLL_SECONDS: Final = 0.05
 _OLD_GENERATION: Final = "GEN_MISMATCH"
 #: How long one request waits for a change of the group, and the pause after one that has failed.
 _WATCH_SECONDS: Final = 20
@@ -62,10 +56,14 @@ _WATCH_RETRY_SECONDS: Final = 1.0
 
 
 class _Joined(NamedTuple):
-    """The result of a join. ``held`` is ``None`` if the member takes no part in handovers."""
+    """The result of a join. ``held`` is ``None`` if the member takes no part in handovers.
+
+    ``has_stored_start`` is True if the broker has understood where a new group begins.
+    """
 
     assignment: Assignment
     held: frozenset[int] | None
+    has_stored_start: bool
 
 
 def _needs_rejoin(error: CursusError) -> bool:
@@ -76,9 +74,9 @@ class Membership:
     """The membership of one consumer in a group.
 
     ``before_join`` is called before each join, and raises an error if the consumer must not join.
-    ``on_assignment`` is called after each join, with True if the group is new. ``on_failure`` is
-    called with the error that ends the membership. ``in_use`` is a live view of the partitions that
-    the consumer works on.
+    ``on_assignment`` is called after each join, with True if the group is new and the consumer must
+    commit its start. ``on_failure`` is called with the error that ends the membership. ``in_use``
+    is a live view of the partitions that the consumer works on.
     """
 
     def __init__(
@@ -148,36 +146,17 @@ class Membership:
         silence = asyncio.get_running_loop().time() - self._confirmed_at
         return silence > 2 * self._heartbeat_seconds
 
-    async def start(self, *, wait_for_creator: bool = False) -> None:
-        """Join the group and start to send heartbeats."""
-        group = self._group_fields["group"]
-        is_new_group = group not in await self._client.groups()
-        if wait_for_creator and not is_new_group:
-            with suppress(NotFound, Conflict, BrokerFailed):  # the join reports what matters
-                await self._wait_for_first_commit(group)
+    async def start(self, *, at_latest: bool = False) -> None:
+        """Join the group and start to send heartbeats.
+
+        With ``at_latest``, ask the broker to let a new group begin at the ends of the partitions.
+        """
+        is_new_group = self._group_fields["group"] not in await self._client.groups()
         self.start_task(self._heartbeat_loop())
-        await self.join(is_new_group)
+        await self.join(is_new_group, at_latest=at_latest)
         self.start_task(self._rejoin_loop())
         if self.handover_seconds is not None:
             self.start_task(self._watch_loop())
-
-    async def _wait_for_first_commit(self, group: str) -> None:
-        """Give a member that may just have created the group time to commit where it starts.
-
-        If no commit comes, the group begins at 0. It must not count as new, because a recovered
-        group has no offsets either, and would skip its records.
-        """
-        client, topic = self._client, self._group_fields["topic"]
-        count = (await client.group(group)).partition_count
-        waiting = [item.partition for item in (await client.offsets(topic))[:count] if item.latest]
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _CREATOR_SECONDS
-        while loop.time() < deadline:
-            commits = await run_pipelined(partial(client.committed, group, topic), waiting)
-            waiting = [item for item, offset in zip(waiting, commits, strict=True) if not offset]
-            if not waiting:
-                return
-            await asyncio.sleep(_CREATOR_POLL_SECONDS)
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a task for as long as the membership lasts. If it ends, the membership fails."""
@@ -229,26 +208,32 @@ class Membership:
             "generation": assignment.generation,
         }
 
-    async def join(self, is_new_group: bool = False) -> None:
-        """Join the group, or join it again. Raises a :class:`CursusError`."""
+    async def join(self, is_new_group: bool = False, *, at_latest: bool = False) -> None:
+        """Join the group, or join it again. Raises a :class:`CursusError`.
+
+        Only the first join has ``at_latest``. A later one would create a group that a recovery has
+        removed, and that must not skip its records.
+        """
         self._joining = True
         try:
             await self._before_join()
-            self._assignment, held = await self._register()
+            self._assignment, held, has_stored_start = await self._register(at_latest=at_latest)
             self.held = frozenset(self._assignment.partitions) if held is None else held
             self._beginning = self.held
             self.hands_over = held is not None
             if self.hands_over:
                 self._may_watch.set()
-            await self._on_assignment(is_new_group)
+            await self._on_assignment(is_new_group and not has_stored_start)
             self._confirmed_at = asyncio.get_running_loop().time()
         finally:
             self._joining, self._beginning = False, frozenset()
 
-    async def _register(self) -> _Joined:
+    async def _register(self, *, at_latest: bool = False) -> _Joined:
         """Send ``JOIN_GROUP`` and return the result, without passing it to the consumer."""
         async with self._registering:
             fields = {**self._group_fields, "member": self._member_name, **self._handover_fields()}
+            if at_latest:
+                fields[START_FIELD] = "latest"
             try:
                 response = await self._client.ask(
                     Command.JOIN_GROUP, fields, shared=self._lazy_connection
@@ -258,7 +243,9 @@ class Membership:
                 raise
         self._newest_assignment = responses.parse_assignment(response)
         self._member = self._newest_assignment.member
-        return _Joined(self._newest_assignment, responses.parse_held_partitions(response))
+        held = responses.parse_held_partitions(response)
+        has_stored_start = START_FIELD in responses.parse_fields(response)
+        return _Joined(self._newest_assignment, held, has_stored_start)
 
     def _handover_fields(self) -> dict[str, object]:
         if self._takes_at_once:

@@ -39,6 +39,7 @@ from cursus.wire.arguments import (
     HOLDING_FIELD,
     MAX_HANDOVER_MS,
     REJOIN_FIELD,
+    START_FIELD,
     format_holding,
     parse_holding,
     parse_offsets,
@@ -180,12 +181,14 @@ async def _register_pattern(call: Call, pattern: str, group: str) -> None:
         ) from error
 
 
-async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
+async def _register_on_topic(
+    call: Call, topic: str, group: str, *, at_latest: bool = False
+) -> GroupState:
     """Register a group on a topic, unless it exists, and return its state."""
     services = call.services
     services.require_readable_topic(topic, call.session)
     try:
-        await services.storage.lifecycle.register_group(group, topic)
+        await services.storage.lifecycle.register_group(group, topic, at_latest=at_latest)
     except (StoreError, FormatError) as error:
         if error.code == "topic_not_found":
             raise refuse(error.code, topic=topic) from error
@@ -253,6 +256,8 @@ def join(call: Call) -> Outcome:
     if call.get("generation"):
         return _resume_membership(call, group_name, group, member)
     handover = _parse_handover(call, group)
+    if call.get(START_FIELD) not in {"", "latest"}:
+        raise refuse("join_group_failed", reason=f"{START_FIELD} must be latest, or be left out")
     if group is None:
         return _join_new_group(call, topic, group_name, member, handover)
     return _add_member(call, group, member, handover)
@@ -289,7 +294,7 @@ def _resume_membership(
 async def _join_new_group(
     call: Call, topic: str, group: str, member: str, handover: HandoverRequest | None
 ) -> bytes:
-    state = await _register_on_topic(call, topic, group)
+    state = await _register_on_topic(call, topic, group, at_latest=bool(call.get(START_FIELD)))
     await _wait_for_growth(call)
     return _add_member(call, state, member, handover)
 
@@ -305,7 +310,9 @@ def _add_member(
         raise refuse("join_group_failed", reason=error.message) from error
     with _REFUSE_IF_FENCED:
         member = services.members.join(group, member_name, handover)
-    return _membership_response(call, group, member)
+    # The echo tells a client that it need not commit the start of a new group itself.
+    echo = {START_FIELD: start} if (start := call.get(START_FIELD)) else {}
+    return _membership_response(call, group, member, **echo)
 
 
 def sync(call: Call) -> Outcome:

@@ -398,6 +398,7 @@ def test_a_new_group_keeps_its_start_if_its_first_commit_is_fenced(runner, monke
             assert await group.client.committed("g", "t", 0) == 10
 
     monkeypatch.setattr(Membership, "commit", commit_after_a_visit)
+    monkeypatch.setattr("cursus.server.commands.groups.START_FIELD", "unknown, as in upstream")
     runner.run(main())
 
 

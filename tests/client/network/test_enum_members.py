@@ -56,8 +56,7 @@ def test_a_type_that_the_protocol_cannot_carry_is_refused(client):
         (tuple(Plain), ("Plain.TOPIC", "Plain.GROUP", "Plain.ID")),
     ],
 )
-def test_a_name_means_its_text_in_every_call(client, monkeypatch, names, texts):
-    monkeypatch.setattr("cursus.client.consumer.membership._CREATOR_SECONDS", 0.01)
+def test_a_name_means_its_text_in_every_call(client, names, texts):
     (topic, group, name), (topic_text, group_text, name_text) = names, texts
     client.create_topic(topic, 1)
     client.register_group(group_text, topic_text)

@@ -1,8 +1,8 @@
 """Compute and print the lag of one consumer group, or of all groups.
 
 There is one row for each partition. The lag counts the offsets that are still in the log, and
-``record_lag`` leaves out those of transaction markers. Partitions that were added after the group
-was created have rows with ``"assignable": False``.
+``record_lag`` leaves out those of transaction markers. Partitions that the group lacks, as one
+on a pattern can, have rows with ``"assignable": False``.
 
 All committed offsets are read before the ends of the logs, so that no lag is negative. If a
 committed offset is still beyond the end of its log, there is a warning, and the lag is ``None``.

@@ -1,22 +1,37 @@
 """Records that a group does not read are named, and its lag is true."""
 
 import shlex
+from unittest.mock import AsyncMock
 
+import pytest
 from server.running import Client, RunningBroker, wait_for
 
 from cursus.client import sync
 
 
-def test_added_partitions_and_the_way_out(broker, cursus):
+def test_a_group_reads_added_partitions(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"read\nunread\n")
     cursus("consume", "t", "--group", "g", "--commit", "--count", "1")
-    cursus("group", "register", "watch", "t*")
-    altered = cursus("topic", "alter", "t", "--partitions", "3")
-    assert altered.status == 0
-    assert "group watch does not read partitions 1 to 2 of t" in altered.err
+    cursus("topic", "alter", "t", "--partitions", "3")
     cursus("produce", "t", "--partition", "2", stdin=b"a\nb\n")
-    for words in ("topic describe t", "group describe g", "consume t --group g --until end"):
+    assert [row["lag"] for row in cursus("offset", "get", "g").rows] == ["1", "0", "2"]
+    read = cursus("consume", "t", "--group", "g", "--until", "end")
+    assert (sorted(read.out.split()), read.err) == ([b"a", b"b", b"unread"], "")
+
+
+@pytest.mark.parametrize("subscription", ["t", "t*"])
+def test_the_way_out_for_a_group_that_does_not_grow(broker, cursus, monkeypatch, subscription):
+    """A group on a pattern never grows, and on upstream Cursus no group does."""
+    if subscription == "t":
+        monkeypatch.setattr("cursus.broker.group_steps.GroupSteps.grow", AsyncMock())
+    cursus("topic", "create", "t", "--partitions", "1")
+    cursus("produce", "t", stdin=b"read\nunread\n")
+    cursus("group", "register", "g", subscription)
+    cursus("consume", "t", "--group", "g", "--commit", "--count", "1")
+    cursus("topic", "alter", "t", "--partitions", "3")
+    cursus("produce", "t", "--partition", "2", stdin=b"a\nb\n")
+    for words in ("group describe g", "consume t --group g --until end"):
         assert "group g does not read partitions 1 to 2 of t" in cursus(*words.split()).err
     shown = cursus("offset", "get", "g")
     assert [(row["offset"], row["lag"]) for row in shown.rows] == [
@@ -27,7 +42,8 @@ def test_added_partitions_and_the_way_out(broker, cursus):
     for command in shown.err.partition("new group: ")[2].split("&&"):
         assert cursus(*shlex.split(command)[1:]).status == 0
     read = cursus("consume", "t", "--group", "NEW", "--until", "end")
-    assert (sorted(read.out.split()), read.err) == ([b"a", b"b", b"unread"], "")
+    assert sorted(read.out.split()) == [b"a", b"b", b"unread"]
+    assert "does not read" not in read.err
 
 
 def test_an_offset_beyond_the_end(broker, cursus):

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 from server.running import Controls, RunningBroker, wait_for
@@ -228,19 +229,20 @@ def test_a_consumer_without_a_group_reads_new_partitions_from_their_beginning(br
     run(main())
 
 
-def test_a_member_warns_once_of_partitions_that_its_group_does_not_read(broker, caplog):
+def test_a_member_warns_once_if_the_broker_does_not_grow_its_group(broker, caplog, monkeypatch):
     async def main():
         async with connected(broker, refresh=0.01) as client, Consumer(client, "t", group="g"):
             assert not caplog.messages
-            await client.create_topic("t", 3)
-            await until(lambda: any("does not read" in text for text in ours()))
+            await client.alter_topic("t", partitions=3)
+            await until(ours)
             await asyncio.sleep(0.05)
 
     def ours():
         return [record.getMessage() for record in caplog.records if record.name == "cursus.client"]
 
+    monkeypatch.setattr("cursus.broker.group_steps.GroupSteps.grow", AsyncMock())
     run(main())
-    (warning,) = (text for text in ours() if "changed the existing topic" not in text)
+    (warning,) = ours()
     assert "group g does not read partitions 1 to 2 of t" in warning
     assert "--from-group g" in warning
 

@@ -11,6 +11,7 @@ from cursus.client.network.responses import GroupStatus
 from cursus.client.refusal_text import GROUP_PER_TOPIC
 from cursus.client.transaction import OpenTransaction
 from cursus.console.shell import quote, quote_operands
+from cursus.formats.topic_pattern import is_pattern
 
 
 def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -> str:
@@ -18,9 +19,12 @@ def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -
     first = group.partition_count
     last = partitions - 1
     partition_text = f"partition {last}" if first == last else f"partitions {first} to {last}"
+    if is_pattern(group.topic_name):
+        reason = "a group on a pattern cannot grow;"
+    else:
+        reason = "the broker has not let the group grow; use a broker of 0.34.0 or later, or"
     return (
-        f"group {group.group_name} does not read {partition_text} of {topic}, "
-        "because a group cannot grow; "
+        f"group {group.group_name} does not read {partition_text} of {topic}, because {reason} "
         f"move its consumers to a new group: cursus group register NEW {quote(group.topic_name)} "
         f"&& cursus offset reset NEW --from-group {quote(group.group_name)} --execute"
     )

@@ -155,7 +155,7 @@ def test_metrics_tell_sizes_sequences_and_lag_outside_the_log(tmp_path: Path) ->
         for group, lag in (("behind", 1), (name_with_escapes, 0)):
             assert get_group_metric(samples, "lag", group, partition="0") == lag
             assert get_group_metric(samples, "offset_out_of_range", group, partition="0") == 1
-            assert get_group_metric(samples, "unread_partitions", group) == 2
+            assert get_group_metric(samples, "unread_partitions", group) == 0
         assert samples["broker_seqnum_duplicate_total", frozenset(place)] == 1
         assert samples["broker_seqnum_gap_total", frozenset(place | {("producer_id", "p")})] == 1
         unlabelled = {name: value for (name, labels), value in samples.items() if not labels}

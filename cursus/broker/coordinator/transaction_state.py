@@ -112,6 +112,12 @@ class Transactions:
     def _build_transaction(self, values: Mapping[str, Any]) -> Transaction:
         """Build a state from the values of its fields, with the stored form of its ID."""
         transaction = Transaction(**values)
+        for item in transaction.messages:
+            # Another writer could take the version between the decision and the append.
+            definition = self._topics.definitions.get(item.topic)
+            is_event = item.message.key and item.message.aggregate_version
+            if is_event and definition is not None and definition.event_sourcing:
+                raise StoreError("event_not_checked", path=item.topic)
         return structs.replace(transaction, id=enum_text(transaction.id))
 
     def _require_recoverable(self, transaction: Transaction) -> None:

@@ -132,7 +132,7 @@ def test_the_same_log_after_an_outage_is_no_error(broker, count):
             await fill(other, count, "old")
             async with Consumer(client, "t") as consumer:
                 assert len(await consumer.get_many(30)) == count
-                await other.create_topic("t", retention_hours=5)
+                await other.alter_topic("t", retention_hours=5)
                 proxy.cut_all()
                 await fill(other, 1)
                 record = await consumer.get(30)
@@ -196,7 +196,7 @@ def test_an_old_producer_routes_keys_like_a_new_one(broker):
     async def main():
         async with connected(broker, refresh=0.02) as client, Producer(client) as old:
             assert (await old.send("t", "x", key="customer-7")).partition == 0
-            await client.create_topic("t", 2)
+            await client.alter_topic("t", partitions=2)
             async with asyncio.timeout(30):
                 while (await old.send("t", "x", key="customer-7")).partition != 1:
                     await asyncio.sleep(0.01)
@@ -209,7 +209,7 @@ def test_a_producer_finds_a_named_new_partition_at_once(broker):
     async def main():
         async with connected(broker) as client, Producer(client) as producer:
             await producer.send("t", "x")
-            await client.create_topic("t", 2)
+            await client.alter_topic("t", partitions=2)
             assert await producer.send("t", "x", partition=1) == ("t", 1, 0)
 
     run(main())
@@ -221,7 +221,7 @@ def test_a_consumer_without_a_group_reads_new_partitions_from_their_beginning(br
             connected(broker, refresh=0.05) as client,
             Consumer(client, "t", start="latest") as consumer,
         ):
-            await client.create_topic("t", 2)
+            await client.alter_topic("t", partitions=2)
             await fill(client, 1, partition=1)
             record = await consumer.get(30)
             assert (record.partition, record.offset) == (1, 0)

@@ -227,7 +227,7 @@ class Load:
             await self.storage.publish(name, 0, [Record(payload=b"first")]).durable()
             print_event("did", "create", name)
         elif known.partitions < 3 and rng.random() < 0.3:
-            await lifecycle.create_topic(name, {"partitions": known.partitions + 1})
+            await lifecycle.alter_topic(name, {"partitions": known.partitions + 1})
         elif rng.random() < 0.5:
             print_event("will", "delete", name)
             await lifecycle.truncate_topic(name, known.revision)

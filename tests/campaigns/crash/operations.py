@@ -57,6 +57,8 @@ class Create(Operation):
     refuses: ClassVar[frozenset[str]] = frozenset({UNDECLARED, OUT_OF_RANGE})
 
     def run(self, storage: BlockingStorage) -> Any:
+        if self.name in storage.topics:
+            return storage.alter_topic(self.name, self.given)
         return storage.create_topic(self.name, self.given)
 
     def after(self, world: World) -> Stages:

@@ -110,7 +110,7 @@ class Backups(Bank):
             elif what == "truncated":
                 await lifecycle.truncate_topic(name, revision)
             else:
-                await lifecycle.create_topic(name, {"partitions": partitions + 1})
+                await lifecycle.alter_topic(name, {"partitions": partitions + 1})
             self.shapes.append(_shape(storage))
             self.report.counts[f"topics {what}"] += 1
             if what != "deleted":

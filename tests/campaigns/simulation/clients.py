@@ -295,7 +295,7 @@ class Clients:
             return
         elif tracked.partitions < 3 and self.rng.random() < 0.4:
             given = {"partitions": tracked.partitions + 1}
-            await self.ask("grow", lifecycle.create_topic(name, given))
+            await self.ask("grow", lifecycle.alter_topic(name, given))
             tracked.partitions += 1
         else:
             await self._end(tracked, self.rng.choice(["delete", "truncate"]))

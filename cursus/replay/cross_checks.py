@@ -227,22 +227,25 @@ class CommittedTransactionCheck:
     def _find_missing_offset(self, transaction: Transaction) -> str:
         """Describe the first committed offset that is missing from its group.
 
-        Only groups that have always had epoch 1 are checked. Any other group was deleted or created
-        again, which discards its offsets. The result is empty if nothing is missing.
+        Only groups in their first life are checked. Any other group was deleted or created again,
+        which discards its offsets. The result is empty if nothing is missing.
         """
         for (name, topic, _), offsets in staged_offsets(transaction).items():
             group = self._consumers.groups.get(name)
-            if group is None or group.epoch != 1 or self._group_epochs.get(name) != 1:
+            if group is None:
                 continue
             committed = group.offsets.get(topic, {})
             for partition, offset in sorted(offsets.items()):
-                if committed.get(partition, 0) < offset:
+                if committed.get(partition, 0) < offset and self._is_in_first_life(name):
                     return (
                         f'the committed offset of group "{shorten(name)}" for {topic}/{partition} '
                         "is "
                         f"{committed.get(partition, 0)}, not {offset}"
                     )
         return ""
+
+    def _is_in_first_life(self, name: str) -> bool:
+        return self._consumers.lives.find_first_epoch(name, self._group_epochs[name]) == 1
 
 
 def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[Finding]:

@@ -4,7 +4,7 @@ A consumer skips a gap, and an operator may move a group past a record that it c
 copy that supplies a record shows how far a group had read while that record was intact.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 
@@ -14,7 +14,7 @@ from cursus.evidence.repair.plan import Repair
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.formats.recovery.salvage_report import PassedRange
 from cursus.layout import FileKind
-from cursus.replay.checks.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import ConsumerResult, is_same_life
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.interfaces import Evidence
 from cursus.replay.survey.partition_files import segment_ref
@@ -22,7 +22,7 @@ from cursus.replay.survey.partition_files import segment_ref
 
 def find_passed_records(repair: Repair) -> list[PassedRange]:
     """Return the repaired offsets that each group may have passed after the damage."""
-    groups_by_copy: dict[Evidence, Mapping[str, GroupState]] = {}
+    groups_by_copy: dict[Evidence, ConsumerResult] = {}
     passed = []
     for name, group in sorted(repair.plan.consumers.groups.items()):
         for item in (it for log in repair.originals.logs for it in log.ranges):
@@ -34,22 +34,22 @@ def find_passed_records(repair: Repair) -> list[PassedRange]:
                 continue
             if item.copy not in groups_by_copy:
                 groups_by_copy[item.copy] = _read_groups(item.copy)
-            first, earlier = item.first, groups_by_copy[item.copy].get(name)
-            if earlier is not None and earlier.epoch == group.epoch:
-                first = max(first, earlier.offsets.get(topic, {}).get(partition, 0))
+            first, in_copy = item.first, groups_by_copy[item.copy]
+            if is_same_life(in_copy, repair.plan.consumers, name):
+                first = max(first, in_copy.groups[name].offsets.get(topic, {}).get(partition, 0))
             if first <= last:
                 passed.append(PassedRange(name, topic, partition, first, last))
     return passed
 
 
-def _read_groups(copy: Evidence) -> Mapping[str, GroupState]:
+def _read_groups(copy: Evidence) -> ConsumerResult:
     """Replay only the groups, because a startup check would read the whole copy twice."""
     logs = [it for it in copy.children(layout.INTERNAL_TOPIC) if it.kind is FileKind.SEGMENT_LOG]
     replay = LaterReplay(max([INTERNAL_PARTITIONS, *((it.partition or 0) + 1 for it in logs)]))
     for log in sorted(logs, key=lambda it: (it.partition or 0, it.base or 0)):
         ref = segment_ref(copy, log, active=False, gaps=True)
         copy.scan(ref, lambda batch: replay.visit(batch.to_rows(aggregates=False)))
-    return replay.finish().groups
+    return replay.finish()
 
 
 def list_by_group(passed: Iterable[PassedRange]) -> str:

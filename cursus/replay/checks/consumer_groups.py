@@ -36,7 +36,12 @@ from typing import Final
 from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
-from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, TOMBSTONE, offset_key
+from cursus.formats.consumer_offsets.keys import (
+    INTERNAL_PARTITIONS,
+    SNAPSHOT,
+    TOMBSTONE,
+    offset_key,
+)
 from cursus.formats.consumer_offsets.records import ConsumerRecord, quote_name
 from cursus.formats.fnv1a import fnv1a64
 from cursus.layout import MAX_OFFSET, name_sort_key
@@ -59,6 +64,7 @@ from cursus.replay.checks.consumer_state import (
     describe_storage_failure,
 )
 from cursus.replay.checks.consumer_status import RecordLocation, StatusTracker
+from cursus.replay.checks.group_lives import GroupLives
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.rows.snapshot_runs import ConsumerBatch, OtherRecord, Run
 
@@ -395,6 +401,8 @@ class ConsumerReplay:
             *report_orphan_offsets(orphans, next_epochs),
         ]
         superseded = self._find_superseded(groups)
+        readable = (row.decoded for row in self._non_snapshot_rows if row.state != "deleted")
+        lifecycle_records = (it for it in readable if it and it.type != SNAPSHOT)
         for group in groups.values():
             if group.name not in superseded:
                 findings += check_group(group, declared, bounds or {})
@@ -405,6 +413,7 @@ class ConsumerReplay:
             next_epochs=next_epochs,
             non_snapshot_rows=tuple(self._non_snapshot_rows),
             snapshots=self._snapshots,
+            lives=GroupLives(lifecycle_records, self._snapshots.histories),
             status=status,
             failure=failure,
             findings=tuple(findings),

@@ -21,6 +21,7 @@ from cursus.formats.consumer_offsets.foreign_records import LaterRecord, Unversi
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.checks.consumer_history import History, HistoryKey, RecordState, StoredRun
+from cursus.replay.checks.group_lives import Epoch, GroupLives, Link, Position
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Address
 
@@ -237,6 +238,8 @@ class ConsumerResult:
     #: The records that are not in ``snapshots``, in the order of the log.
     non_snapshot_rows: tuple[ConsumerRow, ...]
     snapshots: Snapshots = field(compare=False)
+    #: Which epochs of a group began with a growth.
+    lives: GroupLives = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
     findings: tuple[Finding, ...]
@@ -263,6 +266,35 @@ class ConsumerResult:
         for name, epoch in self.epochs.items():
             highest[name] = max(epoch, highest.get(name, 0))
         return highest
+
+    def continues(self, earlier: GroupState) -> bool:
+        """Is the group provably in the life that it had in ``earlier``, such as a backup?"""
+        return self._link(earlier) is Link.SAME_LIFE
+
+    def has_ended(self, earlier: GroupState) -> bool:
+        """Do the records show that the life which the group had in ``earlier`` is over?"""
+        return self._link(earlier) is Link.NEW_LIFE
+
+    def _link(self, earlier: GroupState) -> Link:
+        if self.deleted.get(earlier.name, 0) >= earlier.epoch:
+            return Link.NEW_LIFE
+        positions = {
+            topic: Position(earlier.revisions.get(topic, 0), offsets)
+            for topic, offsets in earlier.offsets.items()
+        }
+        epoch = Epoch(
+            earlier.epoch, topic=earlier.topic, partitions=earlier.partition_count, last=positions
+        )
+        return self.lives.link_to_latest(earlier.name, epoch)
+
+
+def is_same_life(first: ConsumerResult, second: ConsumerResult, name: str) -> bool:
+    """Does a group exist in both results, and provably in one life? Either can be the later one."""
+    if name not in first.groups or name not in second.groups:
+        return False
+    earlier, later = sorted((first, second), key=lambda it: it.groups[name].epoch)
+    group = earlier.groups[name]
+    return group.epoch == later.groups[name].epoch or later.continues(group)
 
 
 def describe_storage_failure(

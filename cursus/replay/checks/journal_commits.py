@@ -8,7 +8,8 @@ later ones have replaced.
 
 The difference is harmless if the group was deleted and registered again in between. Each
 registration has a higher *epoch*, and the journal records the epoch for which a commit was made.
-The other functions use it to decide whether a commit still applies.
+The other functions use it to decide whether a commit still applies. A growth also raises the epoch,
+but the group keeps its offsets, so earlier commits of the same life apply (``group_lives``).
 
 Source: docs/spec/README.md, decision 65; docs/spec/consumer-metadata.md, section 7.7.
 """
@@ -49,7 +50,7 @@ class GroupCommits:
     def are_valid_for(self, name: str, consumers: ConsumerResult) -> bool:
         """Do these commits apply to the group ``name``, as ``__consumer_offsets`` shows it?"""
         if group := consumers.groups.get(name):
-            return commit_applies(self.epoch, group.epoch)
+            return commit_applies(self.epoch, consumers.lives.find_first_epoch(name, group.epoch))
         # The group does not exist. Unless it was deleted after the commits, it has been lost.
         return epoch_of_commit(self.epoch) > consumers.deleted.get(name, 0)
 

@@ -33,6 +33,7 @@ from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
@@ -378,15 +379,15 @@ class Comparison:
         """Does a group show that the topic was neither deleted nor truncated after the backup?
 
         Both end every group of the topic before it can get a new record, and a group that registers
-        again gets a higher epoch. Source: docs/spec/consumer-metadata.md, section 7.5.
+        again begins a new life. Source: docs/spec/consumer-metadata.md, section 7.5.
         """
         # A lost end of the groups' log would hide a deletion, and a restore a different history.
         if self._are_groups_suspect or self._has_other_checksum_list:
             return False
-        ours = self.plan.consumers.groups
+        ours = self.plan.consumers
         return any(
-            name in ours and ours[name].epoch == epoch
-            for name, epoch in self._find_comparable_groups(topic).items()
+            ours.epochs.get(it.name, 0) >= it.epoch and ours.continues(it)
+            for it in self._find_comparable_groups(topic)
         )
 
     @cached_property
@@ -398,26 +399,28 @@ class Comparison:
     def was_deleted_since(self, topic: str) -> bool:
         """Do the topic's groups show that it was deleted and recreated after the backup?
 
-        They do if all their registrations have ended (the group has a higher epoch). A truncation
-        ends them too, but raises the topic's lifecycle epoch, which the caller must have compared.
+        They do if the lives of all of them have ended. A truncation ends them too, but raises the
+        topic's lifecycle epoch, which the caller must have compared.
         """
-        ours, theirs = self.plan.consumers.epochs, self._find_comparable_groups(topic)
-        return bool(theirs) and all(ours.get(name, 0) > epoch for name, epoch in theirs.items())
+        ours, theirs = self.plan.consumers, self._find_comparable_groups(topic)
+        return bool(theirs) and all(
+            ours.epochs.get(it.name, 0) > it.epoch and ours.has_ended(it) for it in theirs
+        )
 
-    def _find_comparable_groups(self, topic: str) -> dict[str, int]:
-        """The epoch of each group of the topic in the backup, if the directory shows their fate."""
+    def _find_comparable_groups(self, topic: str) -> list[GroupState]:
+        """The groups of the topic in the backup, if the directory shows their fate."""
         if topic == layout.INTERNAL_TOPIC or topic not in self.plan.manifest.by_name:
-            return {}
-        return self._backup_groups_by_topic.get(topic, {}) if self._continues_groups else {}
+            return []
+        return self._backup_groups_by_topic.get(topic, []) if self._continues_groups else []
 
     @cached_property
-    def _backup_groups_by_topic(self) -> dict[str, dict[str, int]]:
+    def _backup_groups_by_topic(self) -> dict[str, list[GroupState]]:
         """A group with a pattern belongs only to the topics on which it has offsets."""
-        epochs: dict[str, dict[str, int]] = {}
+        groups: dict[str, list[GroupState]] = {}
         for group in self.backup.plan.consumers.groups.values():
             for topic in {group.topic, *group.offsets}:
-                epochs.setdefault(topic, {})[group.name] = group.epoch
-        return epochs
+                groups.setdefault(topic, []).append(group)
+        return groups
 
     @cached_property
     def _continues_groups(self) -> bool:
@@ -531,7 +534,7 @@ class Comparison:
         )
 
     def _list_registered_again(self, topic: str) -> Iterator[str]:
-        """Yield the groups of this topic that have a higher epoch than in the backup.
+        """Yield the groups of this topic that may have begun a new life since the backup.
 
         A deletion of the topic ends the registration of its groups, or removes their offsets.
         """
@@ -540,7 +543,8 @@ class Comparison:
             return
         for name, theirs in self.backup.plan.consumers.groups.items():
             group = ours.groups.get(name)
-            if group is not None and group.epoch > theirs.epoch and topic in theirs.offsets:
+            has_new_epoch = group is not None and group.epoch > theirs.epoch
+            if has_new_epoch and topic in theirs.offsets and not ours.continues(theirs):
                 yield name
 
 

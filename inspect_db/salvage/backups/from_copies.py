@@ -165,7 +165,6 @@ def find_backup_offsets(
     """
     if not doubted:
         return None
-    latest_epochs = plan.consumers.highest_epochs
     for comparison in sort_newest_first(comparisons):
         # After a divergence, the backup's groups have made progress that ours never made. That is
         # true even for topics whose records are still equal.
@@ -180,11 +179,11 @@ def find_backup_offsets(
         for group in definitions.list_replayed_groups(backup_plan):
             if group.group not in doubted:
                 continue
-            epoch = backup_plan.consumers.groups[group.group].epoch
-            if epoch < latest_epochs.get(group.group, 0):
-                continue  # the group was deleted after the backup
+            in_backup = backup_plan.consumers.groups[group.group]
+            if not plan.consumers.continues(in_backup):
+                continue  # the group may have been deleted after the backup
             offsets = {}
-            for topic, by_partition in _apply_journal_commits(plan, group, epoch).items():
+            for topic, by_partition in _apply_journal_commits(plan, group, in_backup.epoch).items():
                 has_progress = any(by_partition.values()) and topic in comparison.backup_partitions
                 if has_progress and comparison.find_relation(topic) == "same":
                     offsets[topic] = by_partition
@@ -196,10 +195,17 @@ def find_backup_offsets(
 
 
 def _apply_journal_commits(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, int]]:
-    """The offsets of a backup, or the higher ones that the journal proves for this registration."""
+    """The offsets of a backup, or the higher ones that the journal proves for the same life."""
     offsets = {topic: dict(by_partition) for topic, by_partition in group.offsets.items()}
     commits = plan.journal.commits.get(group.group)
-    if commits is None or epoch_of_commit(commits.epoch) != epoch:
+    if commits is None:
+        return offsets
+    commit_epoch = epoch_of_commit(commits.epoch)
+    if (
+        not plan.consumers.lives.find_first_epoch(group.group, commit_epoch)
+        <= epoch
+        <= commit_epoch
+    ):
         return offsets
     for key, offset in commits.offsets.items():
         if key in plan.partitions and offset <= plan.partitions[key].log.log_end:

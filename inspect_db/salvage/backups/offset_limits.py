@@ -26,6 +26,7 @@ from msgspec import structs
 from cursus import layout
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import is_same_life
 from cursus.replay.plan import Plan
 from inspect_db.salvage.backups.comparison import Comparison
 
@@ -188,16 +189,8 @@ def _is_damaged_tail(
 
 
 def _find_deleted_groups(earlier: Plan, later: Plan) -> set[str]:
-    """The groups of ``earlier`` whose deletion ``later`` shows.
-
-    A group's epoch rises when it registers again after a deletion, so a higher epoch shows one too.
-    """
-    highest, deleted = later.consumers.highest_epochs, later.consumers.deleted
-    return {
-        name
-        for name, group in earlier.consumers.groups.items()
-        if highest.get(name, 0) > group.epoch or deleted.get(name, 0) >= group.epoch
-    }
+    """The groups of ``earlier`` for which ``later`` shows a deletion or a new life."""
+    return {it.name for it in earlier.consumers.groups.values() if later.consumers.has_ended(it)}
 
 
 def find_reused_offsets(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionKey, str]:
@@ -210,9 +203,11 @@ def find_reused_offsets(plan: Plan, comparisons: Sequence[Comparison]) -> dict[P
     for comparison in filter(lambda it: _continues_commits(plan, it), comparisons):
         for (topic, partition), first in _find_divergences(plan, comparison, comparisons).items():
             for backup_group in comparison.backup.plan.consumers.groups.values():
-                own_group = plan.consumers.groups.get(backup_group.name)
-                if own_group is None or own_group.epoch != backup_group.epoch:
+                if not is_same_life(
+                    plan.consumers, comparison.backup.plan.consumers, backup_group.name
+                ):
                     continue
+                own_group = plan.consumers.groups[backup_group.name]
                 offset_then, offset_now = (
                     it.offsets.get(topic, {}).get(partition, 0) for it in (backup_group, own_group)
                 )

@@ -27,6 +27,7 @@ from cursus.formats.recovery.salvage_report import (
     SavedGroup,
 )
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import is_same_life
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.check.renames import Rename
@@ -95,19 +96,20 @@ class EarlierReads:
         return self._without_gaps[backup.name, key] and comparison.find_relation(key[0]) == "same"
 
     def _get_offset_in_backup(self, comparison: Comparison, group: str, key: PartitionKey) -> int:
-        ours = self._plan.consumers.groups.get(group)
-        theirs = comparison.backup.plan.consumers.groups.get(group)
-        if theirs is None or (ours is not None and ours.epoch != theirs.epoch):
+        ours, theirs = self._plan.consumers, comparison.backup.plan.consumers
+        is_other_life = group in ours.groups and not is_same_life(ours, theirs, group)
+        if group not in theirs.groups or is_other_life:
             return 0
-        return theirs.offsets.get(key[0], {}).get(key[1], 0)
+        return theirs.groups[group].offsets.get(key[0], {}).get(key[1], 0)
 
     def _list_commits_below(self, group: str, key: PartitionKey, stop: int) -> Iterator[int]:
-        """Yield offsets that the group has committed in its epoch, among them the highest one."""
+        """Yield offsets that the group has committed in its life, among them the highest one."""
         consumers, (topic, number) = self._plan.consumers, key
         if group not in consumers.groups:
             return
-        history = consumers.snapshots.histories.get((group, topic, consumers.groups[group].epoch))
-        for run in (stored.run for stored in history or () if stored.replayed):
+        epochs = consumers.lives.list_epochs_of_life(group, consumers.groups[group].epoch)
+        histories = (consumers.snapshots.histories.get((group, topic, it), ()) for it in epochs)
+        for run in (stored.run for history in histories for stored in history if stored.replayed):
             if number in run.partitions:
                 index = run.partitions.index(number)
                 if run.last[index] < stop:

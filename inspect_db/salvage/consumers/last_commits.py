@@ -13,8 +13,8 @@ Both events also delete the topic's groups. So an earlier commit is *safe* in an
 
 Any other commit is *unproven*, and the operator decides whether to use it.
 
-Groups have epochs of their own: a ``GroupEpoch`` is the life of a group from one registration to
-its deletion.
+Groups have epochs of their own: a ``GroupEpoch`` lasts from one registration of a group to its
+growth or deletion.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -277,7 +277,8 @@ class _EpochProof:
 
 
 def _shows_epoch_ended(comparison: Comparison, group_epoch: GroupEpoch) -> bool:
-    """Does the backup show that this epoch of the group has ended?"""
+    """Does the backup show that the group may have been deleted after this epoch?"""
     backup_consumers, name = comparison.backup.plan.consumers, group_epoch.group.group
-    has_registered_again = backup_consumers.highest_epochs.get(name, 0) > group_epoch.epoch
+    latest = backup_consumers.highest_epochs.get(name, 0)
+    has_registered_again = backup_consumers.lives.find_first_epoch(name, latest) > group_epoch.epoch
     return has_registered_again or backup_consumers.deleted.get(name, 0) >= group_epoch.epoch

@@ -7,7 +7,7 @@ broker's startup check has read from the directory.
 
 A group writes a registration, and then a *snapshot* for each commit, with all its offsets in one
 topic. So only the last record of each key matters. Snapshots are numbered by a *revision*. If the
-group is deleted and registers again, its *epoch* rises.
+group grows, or is deleted and registers again, its *epoch* rises.
 
 A *hole* is a place in ``__consumer_offsets`` where records may be lost. It cannot have changed the
 offsets of a group if
@@ -46,6 +46,7 @@ from cursus.formats.record import MAGIC, Record
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import is_same_life
 from cursus.replay.checks.journal_commits import commit_applies, epoch_of_commit
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.losses import concerns_salvage
@@ -174,9 +175,10 @@ def _explain_lag(
     if own_group is None or group.inexact_reason:
         return None
     for comparison in comparable_backups:
-        backup_group = comparison.backup.plan.consumers.groups.get(group.group)
-        if backup_group is None or backup_group.epoch != own_group.epoch:
+        backup_consumers = comparison.backup.plan.consumers
+        if not is_same_life(plan.consumers, backup_consumers, group.group):
             continue
+        backup_group = backup_consumers.groups[group.group]
         for topic, offsets in backup_group.offsets.items():
             own_offsets = group.offsets.get(topic, {})
             is_later = backup_group.revisions.get(topic, 0) > own_group.revisions.get(topic, 0)
@@ -398,7 +400,11 @@ class _GroupRebuilder:
             self._epochs.append(
                 GroupEpoch(group, epoch, registered, last_seen, is_current=not epoch_doubts)
             )
-        doubts = [*commit_doubts, *epoch_doubts, *self._list_offset_doubts(group, snapshots)]
+        doubts = [
+            *commit_doubts,
+            *epoch_doubts,
+            *self._list_offset_doubts(group, registration, snapshots),
+        ]
         if doubt := self._conflicts.get(name) or next(iter(doubts), None):
             return structs.replace(group, offsets={}, inexact_reason=doubt)
         return group
@@ -435,7 +441,9 @@ class _GroupRebuilder:
             if is_higher := offset > offsets.get(partition, 0):
                 offsets[partition] = offset
             if staged_epoch > epoch:
-                yield "the journal shows that it was deleted and created again"
+                has_room_for_deletion = staged_epoch > epoch + 1
+                event = "deleted and created" if has_room_for_deletion else "registered"
+                yield f"the journal shows that it was {event} again"
                 if is_finished:
                     self._note_lost_commit(consumer_keys.group_key(group.group), last_record=None)
             elif is_higher and is_finished:
@@ -478,9 +486,14 @@ class _GroupRebuilder:
                 yield f"{hole.text}, where it may have been deleted or created again"
 
     def _list_offset_doubts(
-        self, group: SavedGroup, snapshots: dict[str, _LocatedRecord]
+        self,
+        group: SavedGroup,
+        registration: _LocatedRecord | None,
+        snapshots: dict[str, _LocatedRecord],
     ) -> Iterator[str]:
         """Yield reasons why the group's last commit may be lost."""
+        # A registration with offsets replaces all commits before it.
+        carrier = registration if registration and registration.record.initial_offsets else None
         topics = [group.topic]
         if is_pattern(group.topic):
             names = self._plan.topics.topics.keys() - {layout.INTERNAL_TOPIC}
@@ -489,7 +502,11 @@ class _GroupRebuilder:
             holes = self._find_later_holes(
                 consumer_keys.offset_key(group.group, topic), snapshots.get(topic)
             )
-            texts = (f"{hole.text}, where it may have committed" for _, hole in holes)
+            texts = (
+                f"{hole.text}, where it may have committed"
+                for number, hole in holes
+                if not (carrier and _is_after_hole(carrier, hole, number))
+            )
             if (doubt := next(texts, self._lost_decision)) and not self._has_read_all(group, topic):
                 yield doubt
 

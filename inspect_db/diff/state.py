@@ -13,6 +13,7 @@ lacks or cannot read is noted as "not compared", so that it does not look delete
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from cursus import layout
@@ -118,13 +119,16 @@ def _compare_groups(pair: Pair) -> Iterator[Change]:
             pair.note_not_compared(
                 f"the groups and offsets that a later release wrote in {side.label}"
             )
+    growths = _read_table(
+        pair.b, "group_lives where grown_from is not null", "group_name epoch", "grown_from"
+    )
     yield from _compare_table(
         pair,
         subject="group",
         table="consumer_groups",
         key="group_name",
         values="state epoch topic partition_count",
-        describe=_describe_group,
+        describe=partial(_describe_group, growths),
     )
     yield from _compare_table(
         pair,
@@ -257,11 +261,16 @@ def _describe_damage(key: Values, a: Values | None, _: Values | None) -> str:
 # -- groups and transactions ---------------------------------------------------------------
 
 
-def _describe_group(key: Values, a: Values | None, b: Values | None) -> str:
+def _describe_group(growths: Table, key: Values, a: Values | None, b: Values | None) -> str:
+    """``growths`` has the rows of ``group_lives`` in B that began with a growth."""
     name = f"group {key['group_name']}"
     if a and b and {a["state"], b["state"]} == {"live", "deleted"}:
         what = "is deleted" if b["state"] == "deleted" else "was deleted, and comes back"
         return f"{name} {what} (epoch {a['epoch']} becomes {b['epoch']})"
+    growth = b and growths.get((key["group_name"], b["epoch"]))
+    if a and b and growth and growth["grown_from"] <= a["epoch"] < b["epoch"]:
+        partitions = f"from {a['partition_count']} to {b['partition_count']} partitions"
+        return f"{name} grows {partitions} (epoch {a['epoch']} becomes {b['epoch']})"
     if (a is None or b is None) and (a or b or {})["state"] == "deleted":
         name = f"the tombstone of {name}"
     return _describe_change(name, a, b)

@@ -3,9 +3,16 @@
 --
 -- Truncating or deleting a topic ends all groups that are registered for it or have committed to it.
 -- So the topic kept its log from `since` to `until`. A group on a pattern counts only from its first
--- commit. The time '9' is after all others.
+-- commit. An epoch that has grown lasted until the next one. The time '9' is after all others.
 select t.topic, l.group_name, l.epoch, l.state, l.began, l.ended, l.last_commit, t.since,
-    iif(l.state = 'current', '9', max(t.since, coalesce(l.ended, l.last_commit, ''))) as until
+    coalesce(l.grown_from, l.epoch) as first_epoch,
+    case l.state
+        when 'current' then '9'
+        when 'grown' then max(t.since, coalesce(
+            lead(t.since) over (partition by t.topic, l.group_name order by l.epoch), l.last_commit, ''
+        ))
+        else max(t.since, coalesce(l.ended, l.last_commit, ''))
+    end as until
 from (
     select topic, group_name, epoch, min(at) as since
     from (

@@ -1,3 +1,4 @@
+-- adds: group_lives(grown_from)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length

@@ -5,14 +5,15 @@
 -- how to read: The largest step is first. In each step, the group moved past the offsets from
 --   `first_offset` to `last_offset`. An offset reset, which skips these records, looks the same on
 --   disk as a fast consumer. The `kind` is `commit`, `first_commit` (the first of a partition,
---   counted from offset 0), or `several_commits` if the commits in between are no longer on disk.
+--   counted from where the group started), or `several_commits` if the commits in between are no longer on disk.
 --   `removed` counts the offsets of the step that are before the current log start. It is null for
---   an earlier epoch, which may have read an earlier log. Setting `min_step` speeds up the query on
---   a long history, but can miss a step after which the group moved back. A new group commits its
---   initial offset at once, but nothing marks that commit. So two columns describe a first commit
+--   an earlier life of the group, which may have read an earlier log. Setting `min_step` speeds up the query on
+--   a long history, but can miss a step after which the group moved back. The offsets at which a
+--   group was registered to start are no step. Other new groups commit their start at once, but
+--   nothing marks that commit. So two columns describe a first commit
 --   that came within five seconds of the registration. If `at_start` is 1, the commit is at or
 --   before the current log start, so it skips no record of the current log. If `may_be_start` is 1,
---   the group may have begun at that commit, for example with `start="latest"`. In that case, it
+--   the group may have begun at that commit, for example with a time as its `start`. In that case, it
 --   did not receive the offsets of the step in this epoch.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
@@ -20,21 +21,27 @@
 -- parameter partition: Number of the partition; all partitions if omitted. [integer]
 -- parameter min_step: Minimum number of offsets in a step. (default 1) [integer]
 -- parameter limit: Maximum number of rows. (default 10) [integer]
+-- The revisions of a life go on from `first_epoch` to `epoch`.
 with recursive histories as (
-    select topic, epoch, max(last_revision) as revision
-    from snapshot_runs
-    where group_name = :group and (:topic is null or topic = :topic)
-      and typeof(last_revision) = 'integer'
-    group by topic, epoch
+    select topic, @life(:group, h.epoch) as first_epoch, max(epoch) as epoch, max(revision) as revision
+    from (
+        select topic, epoch, max(last_revision) as revision
+        from snapshot_runs
+        where group_name = :group and (:topic is null or topic = :topic)
+          and typeof(last_revision) = 'integer'
+        group by topic, epoch
+    ) as h
+    group by 1, 2
 ),
--- Offsets never go back within an epoch, so a span of revisions has no step that is larger than its
+-- Offsets never go back within a life, so a span of revisions has no step that is larger than its
 -- whole distance. Halve the spans until they are short. `found` is the offset at `middle`.
-spans (topic, epoch, partition, low, before, middle, found, high, after) as (
-    select h.topic, h.epoch, o.partition, 0, coalesce((
+spans (topic, first_epoch, epoch, partition, low, before, middle, found, high, after) as (
+    select h.topic, h.first_epoch, h.epoch, o.partition, 0, coalesce((
             select max(i.committed_offset)
             from lifecycle_records as l
             join initial_offsets as i using (file_id, position)
-            where (l.group_name, l.epoch, i.topic, i.partition) = (:group, h.epoch, h.topic, o.partition)
+            where (l.group_name, i.topic, i.partition) = (:group, h.topic, o.partition)
+              and (l.epoch = h.first_epoch or l.epoch between h.first_epoch and h.epoch and i.revision = 0)
         ), 0), h.revision, max(o.committed_offset), h.revision, null
     from histories as h
     cross join offset_history as o
@@ -42,7 +49,7 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
     where @is_in_history(o.state) and (:partition is null or o.partition = :partition)
     group by h.topic, h.epoch, o.partition
     union all
-    select topic, epoch, partition, iif(upper, middle, low), iif(upper, found, before),
+    select topic, first_epoch, epoch, partition, iif(upper, middle, low), iif(upper, found, before),
         iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2),
         coalesce((
             select (
@@ -50,11 +57,11 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
                 where (o.file_id, o.position, o.partition) = (s.file_id, s.position, b.partition)
             )
             from snapshots as s
-            where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
+            where (s.group_name, s.topic) = (:group, b.topic) and s.epoch between b.first_epoch and b.epoch
               and s.revision > iif(upper, middle, low)
               and s.revision <= iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2)
               and @is_in_history(s.state)
-            order by s.revision desc
+            order by s.epoch desc, s.revision desc
             limit 1
         ), iif(upper, found, before)),
         iif(upper, high, middle), iif(upper, after, found)
@@ -73,7 +80,7 @@ spans (topic, epoch, partition, low, before, middle, found, high, after) as (
       )
 ),
 moves as (
-    select b.topic, b.epoch, b.partition, o.revision, o.committed_offset as after,
+    select b.topic, b.first_epoch, o.epoch, b.partition, o.revision, o.committed_offset as after,
         lag(o.committed_offset, 1, b.before) over (
             partition by b.topic, b.epoch, b.partition, b.low
             order by o.revision, o.committed_offset
@@ -81,16 +88,17 @@ moves as (
         o.file_id, o.position, o.committed_at
     from spans as b
     cross join offset_history as o
-        on (o.group_name, o.topic, o.epoch, o.partition) = (:group, b.topic, b.epoch, b.partition)
+        on (o.group_name, o.topic, o.partition) = (:group, b.topic, b.partition)
+        and o.epoch between b.first_epoch and b.epoch
         and o.revision > b.low and o.revision <= b.high
     where b.high - b.low <= 16 and b.after is not null and @is_in_history(o.state)
 ),
 steps as (
     select *, (
         select revision from snapshots as s
-        where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
+        where (s.group_name, s.topic) = (:group, b.topic) and s.epoch between b.first_epoch and b.epoch
           and s.revision < b.revision and @is_in_history(s.state)
-        order by s.revision desc
+        order by s.epoch desc, s.revision desc
         limit 1
     ) as previous
     from (
@@ -110,10 +118,11 @@ described as (
         @minus(b.after, b.before) as offsets,
         case
             when b.revision - coalesce(b.previous, 0) > 1 then 'several_commits'
-            when b.before = 0 and not exists (
+            when (b.before = 0 or b.revision = 1) and not exists (
                 select 1 from offset_history as o
-                where (o.group_name, o.topic, o.epoch, o.revision, o.partition)
-                    = (:group, b.topic, b.epoch, b.previous, b.partition)
+                where (o.group_name, o.topic, o.revision, o.partition)
+                    = (:group, b.topic, b.previous, b.partition)
+                  and o.epoch between b.first_epoch and b.epoch
             ) then 'first_commit'
             else 'commit'
         end as kind,
@@ -123,13 +132,18 @@ described as (
         (
             select max(0, min(b.after, p.base_offset) - b.before)
             from consumer_groups as g, partitions as p
-            where (g.group_name, g.epoch, p.topic, p.partition) = (:group, b.epoch, b.topic, b.partition)
+            where (g.group_name, p.topic, p.partition) = (:group, b.topic, b.partition)
+              and @life(:group, g.epoch) = b.first_epoch
         ) as removed,
         b.file_id,
         b.position,
         b.before = 0 and exists (
             select 1 from group_lives as l
-            where (l.group_name, l.epoch) = (:group, b.epoch) and @is_start(l.began, b.committed_at)
+            where (l.group_name, l.epoch) = (:group, b.first_epoch) and @is_start(l.began, b.committed_at)
+              and not exists (
+                select 1 from lifecycle_records as r cross join initial_offsets using (file_id, position)
+                where (r.group_name, r.epoch) = (:group, b.first_epoch)
+              )
         ) as early
     from steps as b
 )

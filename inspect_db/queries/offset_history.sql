@@ -4,7 +4,8 @@
 -- answer: partition committed_offset disposition
 -- how to read: The oldest commit is first. A broker uses the commit whose `disposition` is
 --   `snapshot_current`. If a commit is `rejected`, startup fails, and `code` shows the
---   reason.
+--   reason. When a group grows with its topic, its revisions go on in the next epoch. The
+--   registration then has its offsets, so the earlier commits are `snapshot_fenced_epoch`.
 -- if commits are missing: The history does not include these commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.

@@ -3,7 +3,7 @@
 -- occasion: offsets and groups
 -- answer: cause repeated_at_most
 -- how to read: In each row, the later commit is lower than the earlier commit, or the group was
---   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which
+--   registered again without its offsets (`began_again` is 1). Then `offset_after` is its first commit on disk, which
 --   can be higher than `offset_before`, or null. Do not subtract the two offsets:
 --   `repeated_at_most` is the maximum number of records that the group can process twice, based on
 --   its highest commit in any earlier epoch. It is 0 if the group came back on another topic.
@@ -15,9 +15,9 @@
 --   where it stood. Groups with two offset histories are not included. The `disputed_offsets`
 --   query shows these groups. If the
 --   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any
---   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. Only
---   commits count, and not the `initial_offsets` that some older upstream releases wrote into a
---   registration.
+--   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. A group
+--   that has grown with its topic has lost nothing. Only commits count, and not the offsets at which
+--   a new group starts.
 -- if commits are missing: A loss among these commits is not shown
 -- parameter group: Name of the group; all groups if omitted.
 select

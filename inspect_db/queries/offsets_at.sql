@@ -11,10 +11,11 @@
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.
 /*<*/with begun as materialized (
-    select group_name, topic, epoch, max(last_revision) as at_most
-    from snapshot_runs
+    select group_name, topic, max(epoch) as epoch, max(last_revision) as at_most,
+        @life(r.group_name, r.epoch) as life
+    from snapshot_runs as r
     where first_committed_at <= :moment and (:group is null or group_name = :group)
-    group by group_name, topic, epoch order by group_name, topic
+    group by group_name, topic, life order by group_name, topic
 ),
 lives as materialized (
     select group_name, max(epoch) as epoch
@@ -28,12 +29,11 @@ lives as materialized (
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
 )/*>*/
-select distinct b.group_name, b.topic, s.partition, s.epoch, s.committed_offset, s.committed_at,
-    s.backup
+select distinct b.group_name, b.topic, s.partition, s.epoch, s.committed_offset, s.committed_at, s.backup
 from begun as b
 cross join offset_history as s using (group_name, topic, epoch)
-where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and @is_in_history(s.state)
-  and s.revision = (
+where (+b.group_name, +b.life) in (select group_name, @life(l.group_name, l.epoch) from lives as l)
+  and s.committed_at <= :moment and @is_in_history(s.state) and s.revision = (
     select revision from snapshots
     where (group_name, topic, epoch) = (b.group_name, b.topic, b.epoch)
       and revision <= b.at_most and committed_at <= :moment and @is_in_history(state)

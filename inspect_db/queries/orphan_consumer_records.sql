@@ -3,8 +3,8 @@
 -- occasion: offsets and groups
 -- answer: group_name epoch revision disposition
 -- how to read: Each row is a record of __consumer_offsets that a broker reads at startup, but does
---   not use. Most are harmless: they belong to a deleted group or an earlier epoch, or duplicate
---   another record. But if the `disposition` is `snapshot_no_lifecycle`, the registration of the
+--   not use. Most are harmless: they belong to a deleted group or an earlier epoch, as after a
+--   growth, or duplicate another record. But if the `disposition` is `snapshot_no_lifecycle`, the registration of the
 --   group is lost, and its offsets with it. A commit that a later revision of the current epoch has
 --   replaced is not an orphan. A broker sets the metric at startup, so the number of rows differs if
 --   groups were deleted or records were compacted since then, or if the broker refuses to start.

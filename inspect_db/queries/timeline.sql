@@ -2,8 +2,8 @@
 -- question: What are the latest events?
 -- occasion: offsets and groups
 -- answer: event who initialisation outcome
--- how to read: The newest event is first. Events are offset commits, registrations and deletions of
---   groups, changes to transactions, restores and installed recoveries. For ordinary records, use the
+-- how to read: The newest event is first. Events are offset commits, registrations, growths and
+--   deletions of groups, changes to transactions, restores and installed recoveries. For ordinary records, use the
 --   query `written_between`. If `initialisation` is 1, a producer was initialised, which the journal stores as an
 --   abort. A transaction ended only where `outcome` has a value.
 -- if commits are missing: The timeline may not include these events
@@ -12,7 +12,7 @@
 -- parameter until: Time of the latest event; no limit if omitted. [time]
 -- parameter who: Name of a group, or a transactional id; all if omitted.
 -- parameter topic: Name of the topic; all topics if omitted.
--- parameter kind: One of commit, registration, deletion, transaction, abort and restore; all if omitted.
+-- parameter kind: One of commit, registration, deletion, transaction, abort and restore; all if omitted. A growth counts as a registration.
 -- parameter order: Which event is first: newest or oldest. (default newest)
 select
     at,
@@ -36,7 +36,7 @@ where at is not null
   ))
   and (:kind is null or case :kind
     when 'commit' then event = 'offset_snapshot'
-    when 'registration' then event = 'group_registration'
+    when 'registration' then event in ('group_registration', 'group_growth')
     when 'deletion' then event = 'group_tombstone'
     when 'transaction' then event glob 'transaction_*'
     when 'abort' then outcome = 'aborted' or initialisation is null

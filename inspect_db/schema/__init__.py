@@ -99,6 +99,18 @@ def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
+def _expand_life(group: str, epoch: str) -> str:
+    """Return SQL for the first epoch of a group's *life*: the epochs between which it only grew.
+
+    Revisions go on through a life, so its commits are one sequence. A column needs its table's name
+    here, or it would refer to ``group_lives``.
+    """
+    return (
+        "coalesce((select life.grown_from from group_lives as life "
+        f"where (life.group_name, life.epoch) = ({group}, {epoch})), {epoch})"
+    )
+
+
 def _expand_begins_batch(group: str, ended: str, last_commit: str, window: str) -> str:
     """Return SQL that tests whether a tombstone is not of one batch with the previous row's.
 
@@ -131,6 +143,7 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
     "time_of_second": _expand_time_of_second,
     "json_number": _expand_json_number,
     "is_start": _expand_is_start,
+    "life": _expand_life,
     "begins_batch": _expand_begins_batch,
     "is_in_history": _expand_is_in_history,
     "include": read_sql_script,

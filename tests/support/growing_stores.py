@@ -60,10 +60,15 @@ class Store:
         self.last_offsets[log][record.key()] = len(self.logs[log])
         self.append(*log, stored)
 
-    def register(self, group, topic, partitions):
+    def register(self, group, topic, partitions, offsets=(), revision=0):
+        """With ``offsets``, the group starts there, or carries them over from ``revision``."""
         self.epochs[group] += 1
+        self.revisions[group, topic, self.epochs[group]] = revision
+        items = tuple(consumer.OffsetItem(*item) for item in enumerate(offsets))
         self._append_consumer_record(
-            "group_registration", group, self.epochs[group], topic, partition_count=partitions
+            *("group_registration", group, self.epochs[group], topic),
+            partition_count=partitions,
+            initial_offsets=(consumer.TopicSnapshot(topic, revision, items),) if items else (),
         )
 
     def delete(self, group, topic):

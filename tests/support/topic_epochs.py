@@ -43,10 +43,14 @@ class Event:
 
 @dataclass
 class GroupEpoch:
-    """One epoch of a group. ``steps`` has revision, partition, and the offsets before and after."""
+    """One life of a group, from ``first_epoch`` to ``epoch``. Each growth takes an epoch.
+
+    ``steps`` has revision, partition, and the offsets before and after.
+    """
 
     group: str
     topic: str
+    first_epoch: int
     epoch: int
     partitions: int
     registered: Event
@@ -94,12 +98,16 @@ class World:
         return [group_epoch for group_epoch in self.live.values() if group_epoch.topic == topic]
 
     def create(self, topic, partitions=1):
-        """Create a topic, or give it this many partitions."""
+        """Create a topic, or give it and its groups this many partitions."""
         kind = "grown" if topic in self.logs else "created"
         logs = self.logs.setdefault(topic, [])
         logs += [[0, 0] for _ in range(partitions - len(logs))]
         given = {"partitions": partitions, "retention_bytes": 2500}
-        return self._do(topic, kind, lambda: self.storage.create_topic(topic, given))
+        for life in self._readers(topic):
+            if life.partitions < partitions:
+                life.epoch, life.partitions = life.epoch + 1, partitions
+        define = self.storage.alter_topic if kind == "grown" else self.storage.create_topic
+        return self._do(topic, kind, lambda: define(topic, given))
 
     def truncate(self, topic):
         revision = self.storage.topics[topic].revision
@@ -112,11 +120,12 @@ class World:
         call = lambda: self.storage.delete_topic(topic)  # noqa: E731
         return self._do(topic, "deleted", call, self._readers(topic))
 
-    def register(self, group, topic):
-        count = len(self.logs[topic])
+    def register(self, group, topic, partitions=None):
+        """With fewer ``partitions`` than its topic, a group is as an earlier release left it."""
+        count = partitions or len(self.logs[topic])
         event = self._do(topic, "joined", lambda: self.storage.register_group(group, topic, count))
-        epoch = 1 + 2 * sum(group_epoch.group == group for group_epoch in self.group_epochs)
-        self.live[group] = GroupEpoch(group, topic, epoch, count, event)
+        epoch = 2 + max((it.epoch for it in self.group_epochs if it.group == group), default=-1)
+        self.live[group] = GroupEpoch(group, topic, epoch, epoch, count, event)
         self.group_epochs.append(self.live[group])
         return event
 
@@ -187,7 +196,7 @@ def run_random_actions(world, random, steps):
             world.truncate(topic)
         elif rng < 0.05:
             world.delete(topic)
-        elif rng < 0.08:
+        elif rng < 0.09:
             world.create(topic, count + 1)
         elif rng < 0.30:
             partition = random.randrange(min(count, 2))

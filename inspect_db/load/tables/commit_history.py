@@ -1,7 +1,8 @@
 """Summarise the commits of each group, for :mod:`inspect_db.load.tables.consumers`.
 
 Each commit is stored as a *snapshot* of the group's offsets for one topic, with a revision number.
-Registering a group begins a new epoch without offsets, and a tombstone deletes the group. A
+Registering a group begins a new epoch, and a tombstone deletes the group. A *life* consists of the
+epochs through which a group has kept its offsets, because it has only grown (``group_lives``). A
 *history* is all snapshots of one group, topic and epoch. For one partition, it could be::
 
     revision   1    2    3    4    5
@@ -9,7 +10,7 @@ Registering a group begins a new epoch without offsets, and a tombstone deletes 
 
 Snapshots arrive here as *runs* of consecutive revisions in which no offset falls: 1 to 3, and 4 to
 5. A run has the offsets of its ``first`` and ``last`` snapshot, and their times, ``began`` and
-``ended``. So a *loss* of progress, here from 30 to 5, can occur only between two runs. A new epoch
+``ended``. So a *loss* of progress, here from 30 to 5, can occur only between two runs. A new life
 is a loss too.
 
 A revision is *disputed* if it occurs twice with different offsets. The true sequence of commits is
@@ -18,7 +19,7 @@ then unknown, so no losses are reported for that group and topic.
 A summary covers every snapshot outside deleted segments, even if a broker rejects or ignores it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import le
@@ -46,6 +47,8 @@ class Registration(NamedTuple):
 
 #: A partition, its old commit and its new one.
 Loss = tuple[int, Commit, Commit]
+#: For each group, the epochs that began with a growth, each with the first epoch of its life.
+Growths = Mapping[str, Mapping[int, int]]
 
 
 @dataclass(slots=True)
@@ -73,7 +76,7 @@ class Summaries:
 
 
 def summarise_commits(
-    snapshots: Snapshots, last_registrations: dict[str, Registration]
+    snapshots: Snapshots, last_registrations: dict[str, Registration], growths: Growths
 ) -> Summaries:
     """Count the commits, and find disputed revisions and lost offsets."""
     summaries = Summaries()
@@ -84,7 +87,7 @@ def summarise_commits(
             run for key in history_keys for run in _iter_and_count_runs(snapshots, key, summaries)
         )
         registration = last_registrations.get(group, Registration(epoch=0, is_live=False))
-        losses = list(_find_losses(runs, registration))
+        losses = list(_find_losses(runs, registration, growths.get(group, {})))
         if losses and (group, topic) not in summaries.conflicting_topics:
             summaries.losses[group, topic] = losses
     return summaries
@@ -112,30 +115,43 @@ def _iter_and_count_runs(
         summaries.commits[history_key] = commits
 
 
-def _find_losses(runs: Iterator[Run], registration: Registration) -> Iterator[Loss]:
-    """Find the committed offsets that a lower commit or a new epoch has replaced.
+def _find_losses(
+    runs: Iterator[Run], registration: Registration, growths: Mapping[int, int]
+) -> Iterator[Loss]:
+    """Find the committed offsets that a lower commit or a new life has replaced.
 
-    A new epoch begins without offsets, however high its first commit is. If the group has not
-    committed an offset for the partition since ``registration``, the new offset is missing.
+    A new life begins without offsets, however high its first commit is. If the group has not
+    committed an offset for the partition since ``registration``, the new offset is missing. Such a
+    loss lies between the last epoch of the old life and the first epoch of the new one.
     """
+    last_epochs = {first: epoch for epoch, first in sorted(growths.items())}
+
+    def at_end_of_life(commit: Commit) -> Commit:
+        first_epoch = growths.get(commit.epoch, commit.epoch)
+        return commit._replace(epoch=last_epochs.get(first_epoch, commit.epoch))
+
     last_commits: dict[int, Commit] = {}
     previous: Run | None = None
     for run in runs:
         if previous is not None and not _continues(previous, run):
             last_commits.update(_last_commits(previous))
+            life = growths.get(run.epoch, run.epoch)
             for partition, offset in zip(run.partitions, run.first, strict=True):
                 old_commit = last_commits.get(partition)
                 if old_commit is None or not old_commit.offset:
                     continue  # there was no progress to lose
-                if offset < old_commit.offset or run.epoch > old_commit.epoch:
+                if life > old_commit.epoch:
+                    yield partition, at_end_of_life(old_commit), Commit(life, offset, run.began)
+                elif offset < old_commit.offset:
                     yield partition, old_commit, Commit(run.epoch, offset, run.began)
         previous = run
     # Also report the partitions that have no commit since the last registration.
-    if previous is not None and (last_commits or registration.epoch > previous.epoch):
+    life = growths.get(registration.epoch, registration.epoch)
+    if previous is not None and (last_commits or life > previous.epoch):
         last_commits.update(_last_commits(previous))
     for partition, old_commit in last_commits.items():
-        if registration.epoch > old_commit.epoch and (old_commit.offset or registration.is_live):
-            yield partition, old_commit, Commit(registration.epoch, offset=None, committed_at=None)
+        if life > old_commit.epoch and (old_commit.offset or registration.is_live):
+            yield partition, at_end_of_life(old_commit), Commit(life, None, committed_at=None)
 
 
 def _continues(previous: Run, run: Run) -> bool:

@@ -5,9 +5,11 @@ The life of a group looks like this in that log::
     registration   epoch 1               a *lifecycle record*: the group exists
     snapshot       epoch 1, revision 1   a commit, with the group's offsets for one topic
     snapshot       epoch 1, revision 2
-    tombstone      epoch 2               a lifecycle record: the group is deleted
+    registration   epoch 2               a *growth*: more partitions, and the offsets so far
+    snapshot       epoch 2, revision 3
+    tombstone      epoch 3               a lifecycle record: the group is deleted
 
-Compaction may leave only the tombstone, which still proves that epoch 1 existed. The snapshots of
+Compaction may leave only the tombstone, which still proves that epoch 2 existed. The snapshots of
 one group, topic and epoch form a *history*. If two of them have the same revision but different
 offsets, that revision is *disputed*.
 
@@ -18,7 +20,7 @@ resulting groups and offsets. Names with ``later`` concern the record formats of
 releases.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
@@ -31,12 +33,14 @@ from cursus.replay.checks.consumer_state import (
     GroupState,
     Snapshots,
 )
+from cursus.replay.checks.group_lives import GroupLives
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.rows.snapshot_runs import Run
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.commit_history import (
     Commits,
+    Growths,
     Registration,
     Summaries,
     summarise_commits,
@@ -120,7 +124,8 @@ def load_consumers(
         if row.decoded is not None
     ]
     on_disk = [item for item in lifecycle_records if item.state in {"live", "unreachable"}]
-    summaries = summarise_commits(result.snapshots, _last_registrations(on_disk))
+    growths = _find_growths(on_disk, result.snapshots)
+    summaries = summarise_commits(result.snapshots, _last_registrations(on_disk), growths)
     _load_recovery(writer, result)
     _load_dispositions(writer, result.snapshots, summaries)
     writer.insert("consumer_records", (_consumer_row(row, state) for row, state in rows))
@@ -145,14 +150,17 @@ def load_consumers(
         _find_conflicts(on_disk),
         unverified_reasons,
     )
-    lives = _epoch_rows(on_disk, summaries)
+    lives = _epoch_rows(on_disk, summaries, growths)
     if added is not None:
         confirmed = on_disk + [item for item in lifecycle_records if item.state == "backup"]
-        summaries = _summarise_with_backups(result.snapshots, added, on_disk, confirmed)
-        lives = _keep_present_states(_epoch_rows(confirmed, summaries), lives)
+        summaries, growths = _summarise_with_backups(result.snapshots, added, on_disk, confirmed)
+        lives = _keep_present_states(_epoch_rows(confirmed, summaries, growths), lives)
     writer.insert("group_lives", lives)
     writer.insert("offset_losses", _loss_rows(summaries))
-    writer.insert("committed_offsets", _committed_offset_rows(result, disputed, logs.offsets))
+    commit_times = _date_carried_commits(result, summaries, growths) | result.snapshots.committed_at
+    writer.insert(
+        "committed_offsets", _committed_offset_rows(result, commit_times, disputed, logs.offsets)
+    )
 
 
 def _record_state(row: ConsumerRow, readable_prefixes: Mapping[str, ReadablePrefix]) -> str:
@@ -296,6 +304,13 @@ def _last_registrations(lifecycle_records: Iterable[_LifecycleRecord]) -> dict[s
     }
 
 
+def _find_growths(lifecycle_records: Sequence[_LifecycleRecord], snapshots: Snapshots) -> Growths:
+    lives = GroupLives((item.record for item in lifecycle_records), snapshots.histories)
+    groups = {item.record.group for item in lifecycle_records}
+    groups.update(group for group, _, _ in snapshots.histories)
+    return {group: lives.find_growths(group) for group in groups}
+
+
 def _find_conflicts(lifecycle_records: Iterable[_LifecycleRecord]) -> set[tuple[str, int]]:
     """Groups and epochs with two different lifecycle records."""
     first_digests: dict[tuple[str, int], int] = {}
@@ -345,13 +360,26 @@ def _load_groups(
     )
 
 
+def _date_carried_commits(
+    result: ConsumerResult, summaries: Summaries, growths: Growths
+) -> dict[tuple[str, str], int]:
+    """Return when each grown group last committed in each topic before its current epoch."""
+    times = {}
+    for (name, topic, epoch), commits in sorted(summaries.commits.items()):
+        if (group := result.groups.get(name)) and commits.last is not None:
+            first_epoch = growths.get(name, {}).get(group.epoch, group.epoch)
+            if first_epoch <= epoch < group.epoch:
+                times[name, topic] = commits.last
+    return times
+
+
 def _committed_offset_rows(
     result: ConsumerResult,
+    commit_times: Mapping[tuple[str, str], int],
     disputed_topics: set[tuple[str, str]],
     offsets: Mapping[PartitionKey, PartitionOffsets],
 ) -> Iterator[Row]:
     """Compare the committed offsets of live groups with the logs."""
-    commit_times = result.snapshots.committed_at
     for group, topic, partition, offset in _iter_offsets(result.groups.values()):
         yield {
             "group_name": group.name,
@@ -420,7 +448,7 @@ class _EpochSummary:
 
 
 def _epoch_rows(
-    lifecycle_records: Iterable[_LifecycleRecord], summaries: Summaries
+    lifecycle_records: Iterable[_LifecycleRecord], summaries: Summaries, growths: Growths
 ) -> Iterator[Row]:
     """One row for each group and epoch that has a registration or a snapshot.
 
@@ -444,10 +472,12 @@ def _epoch_rows(
             continue  # the epoch has only a tombstone
         # The digest comes from a lifecycle record. Without one, only snapshots show this epoch.
         state = "unregistered"
+        group_growths = growths.get(group, {})
         if summary.conflict:
             state = "conflict"
         elif highest.get(group, 0) > epoch:
-            state = "over"
+            has_grown = any(first <= epoch < later for later, first in group_growths.items())
+            state = "grown" if has_grown else "over"
         elif summary.digest is not None:
             state = "current"
         yield {
@@ -459,6 +489,7 @@ def _epoch_rows(
             "ended": deletion_times.get((group, epoch)),
             "last_commit": summary.last_commit,
             "commits": summary.commits,
+            "grown_from": group_growths.get(epoch),
         }
 
 
@@ -466,8 +497,8 @@ def _summarise_with_backups(
     own: Snapshots,
     added: AddedRecords,
     on_disk: Iterable[_LifecycleRecord],
-    confirmed: Iterable[_LifecycleRecord],
-) -> Summaries:
+    confirmed: Sequence[_LifecycleRecord],
+) -> tuple[Summaries, Growths]:
     """Summarise the commits of the log directory and of the backups together."""
     for key, history in own.histories.items():
         merged = added.snapshots.histories.setdefault(key, History())
@@ -475,7 +506,8 @@ def _summarise_with_backups(
             merged.add(stored)
     # A registration that only a backup has, because damage has destroyed it, is not in force.
     registrations = _last_registrations(confirmed) | _last_registrations(on_disk)
-    return summarise_commits(added.snapshots, registrations)
+    growths = _find_growths(confirmed, added.snapshots)
+    return summarise_commits(added.snapshots, registrations, growths), growths
 
 
 def _keep_present_states(lives: Iterable[Row], own_lives: Iterable[Row]) -> Iterator[Row]:
@@ -483,14 +515,17 @@ def _keep_present_states(lives: Iterable[Row], own_lives: Iterable[Row]) -> Iter
     states = {(row["group_name"], row["epoch"]): row["state"] for row in own_lives}
     for row in lives:
         state = "unregistered" if row["state"] == "current" else row["state"]
-        yield {**row, "state": states.get((row["group_name"], row["epoch"]), state)}
+        own_state = states.get((row["group_name"], row["epoch"]), state)
+        # A backup can have the records that tell a growth from a deletion.
+        has_ended_in_both = {state, own_state} == {"grown", "over"}
+        yield {**row, "state": state if has_ended_in_both else own_state}
 
 
 # -- losses --------------------------------------------------------------------------------
 
 
 def _loss_rows(summaries: Summaries) -> Iterator[Row]:
-    """Pairs of consecutive commits whose second one is lower, of a new epoch, or missing."""
+    """Pairs of consecutive commits whose second one is lower, of a new life, or missing."""
     for (group, topic), losses in summaries.losses.items():
         # A group can move back from one offset several times, which the table's key cannot tell
         # apart. The lowest commit is the largest loss.

@@ -30,6 +30,7 @@ TABLES: Final = (
     *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
     *("committed_offsets", "partitions", "snapshots", "snapshot_offsets", "consumer_groups"),
     *("findings", "_base_offsets", "_consumer_records", "_group_totals", "_histories"),
+    "lifecycle_records",
 )
 #: Number of steps on the page.
 MAX_STEPS: Final = 5
@@ -61,20 +62,31 @@ cross join offset_history as o
     on (o.group_name, o.topic, o.epoch) = (:group, h.topic, h.epoch) and revision in (low, high)
 where @is_in_history(o.state)
 """)
-#: The steps among the latest 2,000 offsets that a group has committed for one topic in one epoch.
+#: The steps among the latest 2,000 offsets that a group has committed for one topic in one life.
 _LATEST_STEPS: Final = expand("""
 select step from (
     select revision, lag(revision, 1, 0) over history as previous,
         committed_offset - lag(committed_offset, 1, 0) over history as step
     from (
         select partition, revision, committed_offset from offset_history
-        where (group_name, topic, epoch) = (?, ?, ?) and @is_in_history(state)
-        order by revision desc
+        where (group_name, topic) = (?1, ?2) and epoch between @life(?1, ?3) and ?3
+          and @is_in_history(state)
+        order by epoch desc, revision desc
         limit 2000
     )
     window history as (partition by partition order by revision)
 )
 where step > 0 and revision = previous + 1
+""")
+_SKIPPED: Final = expand("""
+select topic, partition, epoch_after as epoch, 0 as first_offset, possibly_skipped as offsets,
+    epoch_after in (
+        select @life(:group, g.epoch) from consumer_groups as g
+        where group_name = :group and state = 'live'
+    ) as is_current
+from offset_losses
+where group_name = :group and possibly_skipped is not null
+order by epoch_after desc, committed_after desc, topic, partition
 """)
 
 
@@ -134,16 +146,11 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
 def list_skipped_records(connection: SqlConnection, group: SqlName) -> JsonObject:
     """List the ranges that a group may have skipped by committing its old offset in a new log.
 
-    ``possibly_skipped_now`` is the number of these offsets in the current epoch of the group.
+    ``possibly_skipped_now`` is the number of these offsets in the current life of the group.
     """
     items = fetch_all(
         connection,
-        "select topic, partition, epoch_after as epoch, 0 as first_offset, "
-        "possibly_skipped as offsets, epoch_after in ("
-        "    select epoch from consumer_groups where group_name = :group and state = 'live'"
-        ") as is_current "
-        "from offset_losses where group_name = :group and possibly_skipped is not null "
-        "order by epoch_after desc, committed_after desc, topic, partition",
+        _SKIPPED,
         {"group": group},
     )
     return {

@@ -1,7 +1,8 @@
 """Find the records that a group has passed, but that may be from before its start.
 
-A group that begins with ``start="latest"`` commits the log end at once. A group that reads the
-whole log at once leaves the same commit, so the files can rule such a start out, but not prove it.
+The registration of a group with ``start="latest"`` has the offsets at which it starts. With other
+clients, or another kind of start, the group commits them at once. One that reads the whole log at
+once leaves the same commit, so the files can rule such a start out, but not prove it.
 """
 
 from typing import Final
@@ -19,13 +20,13 @@ TABLES: Final = (
     *("_consumer_records", "_histories", "_base_offsets"),
 )
 _COMMITS: Final = """from snapshots as s
-    where (s.group_name, s.topic, s.epoch) = (?1, ?2, l.epoch)
+    where (s.group_name, s.topic) = (?1, ?2) and s.epoch between l.epoch and l.last_epoch
       and @is_in_history(s.state)"""
 #: Each member of a new group commits its own start, so the start can be in a later revision.
-#: ``earlier`` is how far the group had come in its earlier epochs. A group that was registered
-#: with offsets did not choose a start.
+#: ``earlier`` is how far the group had come in its earlier lives. A group that was registered
+#: with earlier commits did not choose a start.
 _START: Final = expand(f"""
-select began, (select revision > 1 {_COMMITS} order by revision limit 1) as is_compacted, (
+select began, (select revision > 1 {_COMMITS} order by epoch, revision limit 1) as is_compacted, (
     select min((
         select committed_offset from snapshot_offsets as o
         where (o.file_id, o.position, o.partition) = (s.file_id, s.position, ?3)
@@ -33,11 +34,22 @@ select began, (select revision > 1 {_COMMITS} order by revision limit 1) as is_c
 ) as committed_offset, (
     select coalesce(max(repeated_at_most), 0) from offset_losses
     where (group_name, topic, partition, epoch_after) = (?1, ?2, ?3, l.epoch) and began_again
-) as earlier
-from group_lives as l
-where group_name = ?1 and state = 'current' and began is not null and not exists (
-    select 1 from lifecycle_records as r join initial_offsets using (file_id, position)
-    where (r.group_name, r.epoch) = (?1, l.epoch)
+) as earlier, (
+    select i.committed_offset
+    from lifecycle_records as r cross join initial_offsets as i using (file_id, position)
+    where r.group_name = ?1 and r.epoch between l.epoch and l.last_epoch
+      and (i.topic, i.partition, i.revision) = (?2, ?3, 0)
+) as registered_offset
+from (
+    select first.epoch, first.began, last.epoch as last_epoch
+    from group_lives as last
+    cross join group_lives as first
+        on (first.group_name, first.epoch) = (?1, coalesce(last.grown_from, last.epoch))
+    where last.group_name = ?1 and last.state = 'current'
+) as l
+where began is not null and not exists (
+    select 1 from lifecycle_records as r join initial_offsets as i using (file_id, position)
+    where (r.group_name, r.epoch) = (?1, l.epoch) and i.revision > 0
 )
 """)
 _TIME: Final = "select record_offset, appended_at from records where file_id = ? and position = ?"
@@ -68,7 +80,8 @@ def _read_start(
 ) -> JsonObject | None:
     place = to_sql_name(topic), to_sql_number(partition)
     start = fetch_one(connection, _START, (to_sql_name(group), *place))
-    if start and start["committed_offset"] and not start["is_compacted"]:
+    is_inferred = start is not None and start["registered_offset"] is None
+    if start and is_inferred and start["committed_offset"] and not start["is_compacted"]:
         last, following = (
             fetch_one(connection, _TIME, next_record(connection, *place, offset) or (-1, -1)) or {}
             for offset in (start["committed_offset"] - 1, start["committed_offset"])
@@ -91,6 +104,8 @@ def _seconds_after(record: JsonObject, start: JsonObject) -> float:
 def _judge(start: JsonObject, hit: JsonObject) -> str | None:
     if _seconds_after(hit, start) > 0 or hit["record_offset"] < int(start["earlier"]):
         return None
+    if start["registered_offset"] is not None:
+        return "later" if hit["record_offset"] < int(start["registered_offset"]) else None
     if start["is_compacted"]:
         return "unknown" if _seconds_after(hit, start) <= -1 else None
     return "possibly_later" if hit["record_offset"] < (start["committed_offset"] or 0) else None

@@ -31,6 +31,7 @@ from inspect_db.pages import (
     read_if_available,
 )
 from inspect_db.pages.records import group_starts, payloads, staged_records
+from inspect_db.schema import expand
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
@@ -68,12 +69,15 @@ select t.outcome from records as r
 cross join transaction_partitions as t using (transactional_id, producer_epoch, topic, partition)
 where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offset and t.last_offset
 """
-#: The offsets that the group ``p`` may have skipped at the start of its current epoch.
-_SKIPPED: Final = """(
+#: The offsets that the group ``p`` may have skipped at the start of its current life.
+_SKIPPED: Final = expand("""(
     select max(possibly_skipped) from offset_losses as l
     where (l.group_name, l.topic, l.partition) = (p.group_name, p.topic, p.partition)
-      and l.epoch_after = (select epoch from consumer_groups where group_name = p.group_name)
-)"""
+      and l.epoch_after = (
+        select @life(g.group_name, g.epoch) from consumer_groups as g
+        where group_name = p.group_name
+      )
+)""")
 
 
 @dataclass

@@ -77,6 +77,7 @@ def notes_on_unassigned(connection: SqlConnection, values: Values) -> tuple[str,
     )
     if others:
         note += f"Other groups that do not read all partitions: {format_names(others)}. "
+    note += "A broker grows such a group when it starts, unless the group is on a pattern. "
     return (IncompleteNote(f"{note}See the query never_received.", misleads=True),)
 
 
@@ -130,7 +131,8 @@ def build_uncommitted_sql() -> str:
 
     ``lives (group_name, epoch)``
         The epoch of each group at that time.
-    ``begun (group_name, topic, epoch, at_most)``
+    ``begun (group_name, topic, epoch, at_most, life)``
+        One row for each life, with its first epoch in ``life``, and the last one that had a commit.
         ``at_most`` is the last revision of the *run* of consecutive offset snapshots that had begun
         by then. All snapshots of a run have the same partitions, so the last one stands for the one
         at that time.
@@ -157,7 +159,8 @@ select e.group_name, e.topic, e.partition_count, (
     where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, b.at_most)
 )
 from expected as e
-left join begun as b using (group_name, topic, epoch)
+left join begun as b
+    on (b.group_name, b.topic, b.life) = (e.group_name, e.topic, @life(e.group_name, e.epoch))
 where not exists (
     select 1 from snapshots as s
     where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, b.at_most)

@@ -355,7 +355,8 @@ _UNASSIGNED_PARTITIONS: Final = Limit(
     queries=(),
     sql=_read_sql("unassigned_partitions"),
     text="the topic of group{s} {names} has partitions that were added after the registration. "
-    "They are never read, and do not count as lag. See the query never_received.",
+    "They do not count as lag until a broker grows the group, which it never does for a pattern. "
+    "See the query never_received.",
     misleads=True,
 )
 #: Only the manifest or the topic's directory can turn ``group_deleted`` into a more exact cause.

@@ -75,6 +75,12 @@ def check_endings(world, topic, rows, compacted):
         (it.group, it.epoch): it for it in world.group_epochs if it.topic == topic and it.ended
     }
     found = {(row["group_name"], row["epoch"]): row for row in rows if row["epoch"]}
+    if compacted:  # the last epochs of a life may have left no trace
+        ended = {
+            (group, epoch): life
+            for (group, _), life in ended.items()
+            for epoch in range(life.first_epoch, life.epoch + 1)
+        }
     assert found.keys() <= ended.keys() if compacted else found.keys() == ended.keys()
     for key, row in found.items():
         life = ended[key]
@@ -96,10 +102,13 @@ def check_endings(world, topic, rows, compacted):
             assert life.ended.kind == "left", row
 
 
-def check_missed(world, life, rows, lost):
+def check_missed(world, life, rows, lost, compacted):
     said, rows = {}, list(rows)
     earlier = [it for it in world.group_epochs if it.group == life.group and it.ended]
-    assert bool(earlier) == any(row["reason"] == "ended_epoch" for row in rows)
+    # Once compaction has removed them, several growths look like a deletion.
+    is_unknown = compacted and life.epoch > life.first_epoch
+    may_have_ended = any(row["reason"] == "ended_epoch" for row in rows)
+    assert bool(earlier) == may_have_ended or (is_unknown and may_have_ended)
     for row in rows:
         offsets = range(row["first_offset"], row["last_offset"] + 1) if row["offsets"] else ()
         assert len(offsets) == (row["offsets"] or 0)
@@ -125,9 +134,15 @@ def check_steps(world, group, rows, compacted):
         for step in life.steps
     }
     found = set()
+    last_epochs = {
+        epoch: life.epoch
+        for life in world.group_epochs
+        if life.group == group
+        for epoch in range(life.first_epoch, life.epoch + 1)
+    }
     for row in rows:
         before, after = row["first_offset"], row["last_offset"] + 1
-        step = (row["epoch"], row["revision"], row["partition"], before, after)
+        step = (last_epochs[row["epoch"]], row["revision"], row["partition"], before, after)
         assert row["offsets"] == after - before
         if row["kind"] == "several_commits":
             same = [it for it in done if (it[0], it[2]) == (step[0], step[2])]
@@ -183,7 +198,8 @@ def test_no_answer_contradicts_the_ledger(seed, world):
             rows = database.query("topic_history", topic=orphan).dicts()
             assert [(it["event"], it["certainty"]) for it in rows] == [("undeclared", "unknown")]
         for group, life in world.live.items():
-            check_missed(world, life, database.query("never_received", group=group).dicts(), lost)
+            missed = database.query("never_received", group=group).dicts()
+            check_missed(world, life, missed, lost, compacted)
             lag = database.query("unread", group=group)
             added = len(world.logs[life.topic]) - life.partitions
             assert bool(added) == any(f"does not read {added} part" in it for it in lag.notes)
@@ -341,13 +357,14 @@ def test_the_pages_answer_both_questions(world):
     world.create("orders")
     with_readers(world, "billing", "mail")
     world.delete("orders")
-    world.create("orders")
-    with_readers(world, "billing")
+    world.create("orders", 2)
+    world.send("orders", 0, 6)
+    world.register("billing", "orders", partitions=1)
+    world.read("billing", 0, 5)
     world.send("orders", 0, 60)
     world.retain("orders", 0)
     start = world.logs["orders"][0][0]
     world.read("billing", 0, 2)
-    world.create("orders", 2)
     world.send("orders", 1, 7)
     built(world.close()).close()
     paths = {"a": world.directory.with_name("a.db")}

@@ -139,8 +139,9 @@ def test_the_losses_are_those_of_the_ledger(seed, world):
         got = lives[row["group_name"], row["epoch_before"]].got[row["partition"]]
         later_topics = {
             life.topic
-            for (group, epoch), life in lives.items()
-            if group == row["group_name"] and row["epoch_before"] < epoch <= row["epoch_after"]
+            for life in world.group_epochs
+            if life.group == row["group_name"]
+            and row["epoch_before"] < life.first_epoch <= row["epoch_after"]
         }
         if row["topic"] in later_topics:
             assert row["repeated_at_most"] is None or row["repeated_at_most"] >= len(got)

@@ -1,4 +1,4 @@
--- The gaps in the histories of groups. The revisions of a group, topic and epoch are consecutive,
+-- The gaps in the histories of groups. The revisions of a group, topic and life are consecutive,
 -- and so are the epochs of a group. So a gap shows that records are gone, and the records around it
 -- give the times at which it `began` and `ended`. The three parts find:
 --
@@ -13,11 +13,15 @@
 with runs as materialized (
     select *, (
         select revision from "{schema}".snapshots
-        where (group_name, topic, epoch) = (r.group_name, r.topic, r.epoch)
+        where (group_name, topic) = (r.group_name, r.topic) and epoch between r.first_epoch and r.epoch
           and revision < r.first_revision and @is_in_history(state)
-        order by revision desc limit 1
+        order by epoch desc, revision desc limit 1
     ) as previous
-    from "{schema}".snapshot_runs as r
+    from (
+        select r.*, coalesce(l.grown_from, r.epoch) as first_epoch
+        from "{schema}".snapshot_runs as r
+        left join "{schema}".group_lives as l using (group_name, epoch)
+    ) as r
     where +first_revision > 1 -- with the plus, SQLite reads the index of runs, not every commit
       and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
 ),
@@ -51,9 +55,10 @@ last_epochs as materialized (
 )
 select group_name, coalesce(
     (select min(committed_at) from "{schema}".snapshots
-     where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
+     where (group_name, topic, revision) = (r.group_name, r.topic, r.previous)
+       and epoch between r.first_epoch and r.epoch),
     (select min(written_at) from "{schema}".lifecycle_records
-     where (group_name, epoch) = (r.group_name, r.epoch))
+     where (group_name, epoch) = (r.group_name, r.first_epoch))
 ) as began, first_committed_at as ended, true as hides_commits
 from runs as r
 where first_revision - 1 > coalesce(previous, 0)
@@ -61,7 +66,7 @@ where first_revision - 1 > coalesce(previous, 0)
     select coalesce(max(i.revision), 0)
     from "{schema}".lifecycle_records as l
     join "{schema}".initial_offsets as i using (file_id, position)
-    where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.epoch)
+    where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.first_epoch)
   )
 union all
 select * from epoch_gaps as g
@@ -80,5 +85,6 @@ where l.state = 'over'
   and (l.topic = t.topic or t.topic glob replace(substr(l.topic, 1, 10000), '[', '[[]'))
   and not exists (
     select 1 from "{schema}".snapshot_runs
-    where (group_name, topic, epoch) = (l.group_name, t.topic, l.epoch)
+    where (group_name, topic) = (l.group_name, t.topic)
+      and epoch between coalesce(l.grown_from, l.epoch) and l.epoch
   )

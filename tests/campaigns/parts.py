@@ -53,6 +53,7 @@ PARTS = (
     _define_incidents("salvage", "campaign", range(1_000_000), full=2000, sample=120),
     _define_incidents("advice", "advice", range(500_000), full=500, sample=16),
     _define_incidents("backups", "advice", range(1_000_000, 2_000_000), full=500, sample=12),
+    _define_incidents("growths", "advice", range(2_000_000, 3_000_000), full=200, sample=8),
     _define_incidents("restarts", "advice", range(500_000, 1_000_000), full=300, sample=16),
     _define_incidents("pairs", "pairs", range(100_000), full=300, sample=16),
     _define_incidents("bank", "bank.campaign", range(100_000), full=300, sample=10),

@@ -10,6 +10,7 @@ logs with checksums are damaged, a repair from a fresh copy must restore every b
     100,000      also zeros after the last commit, and a deleted oldest segment
     500,000      in the even seeds, a restart on the damage before the verdict (``restarts.py``)
     1,000,000    two backups with checksums, and bytes that change silently (``witnesses.py``)
+    2,000,000    the first and the last kind, in histories whose groups grow between the backups
 
 To see one incident and its verdict, pass ``--first 17 --count 1 --show``.
 """
@@ -34,7 +35,7 @@ from campaigns.incidents import (
     witness_invariants,
 )
 from campaigns.incidents import advice_invariants as invariants
-from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, run_days
+from campaigns.incidents.days import PER_HISTORY, is_witnessed, run_days
 from campaigns.incidents.exemptions import AfterRestart, InAdvice
 from campaigns.incidents.recovery import (
     Operator,
@@ -69,9 +70,7 @@ def scenario_for_seed(seed, only=WEIGHTS, checksums=False):
     if restarts.is_restarted(seed):
         return restarts.RestartScenario(seed, days)
     return (
-        BackupFaultScenario(seed, days)
-        if seed >= WITNESSED_FROM
-        else FaultScenario(seed, days, only)
+        BackupFaultScenario(seed, days) if is_witnessed(seed) else FaultScenario(seed, days, only)
     )
 
 

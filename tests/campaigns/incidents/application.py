@@ -133,7 +133,7 @@ class Application:
         """Receive up to ``most`` records of each partition. Return them and the next offsets."""
         topic, entries, offsets = GROUPS[group], [], {}
         committed = self.storage.groups[group].offsets.get(topic, {})
-        for partition in range(TOPICS[topic]["partitions"]):
+        for partition in range(self.storage.groups[group].partition_count):
             unread = self.served(topic, partition, committed.get(partition, 0))
             if taken := unread[:most]:
                 entries += [entry for entry, _ in taken]

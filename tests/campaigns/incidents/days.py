@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from campaigns.incidents.application import AGGREGATES, OFFICE, Application, Ledger
+from campaigns.incidents.application import AGGREGATES, OFFICE, TOPICS, Application, Ledger
 from campaigns.incidents.history import Files, copy_of, put
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -32,8 +32,17 @@ PER_HISTORY = 25
 #: From this seed on, a history has large values and more compacted segments, and every other
 #: history is aged.
 WITNESSED_FROM = 1_000_000
+#: From this seed on, the groups of rides begin with one partition, and grow between the backups.
+#: Every other history is like those from ``WITNESSED_FROM`` on.
+GROWN_FROM = 2_000_000
 #: In an aged history, the days that have passed since each stop. Records expire after seven.
 AGES = (10, 3)
+
+
+def is_witnessed(seed: int) -> bool:
+    return WITNESSED_FROM <= seed < GROWN_FROM or (
+        seed >= GROWN_FROM and seed // (2 * PER_HISTORY) % 2 == 1
+    )
 
 
 def make_settings(checksums: bool) -> Settings:
@@ -117,7 +126,8 @@ def _append_at_another_time(writer, base, batches, second, append=ChecksumWriter
 def run_days(seed: int, root: Path, checksums: bool, earlier=(), ledger=None) -> Days:
     """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))
-    witnessed = seed * PER_HISTORY >= WITNESSED_FROM
+    witnessed = is_witnessed(seed * PER_HISTORY)
+    grows = seed * PER_HISTORY >= GROWN_FROM and not earlier
     days = Days(earlier=list(earlier), aged=witnessed and seed % 2 == 1, checksums=checksums)
     recorder = Recorder(root)
     machine = replace(this_machine(Durable(recorder.observe)), compact=compact_copies)
@@ -127,6 +137,8 @@ def run_days(seed: int, root: Path, checksums: bool, earlier=(), ledger=None) ->
             days.set_times(days.stops[1].files, root, int(time.time()))
         with BlockingRuntime.start(str(root), days.settings, machine) as runtime:
             app.storage = runtime.storage
+            if grows:
+                _grow_groups(app, day)
             app.set_up()
             if days.aged and day:
                 _age(app, day)
@@ -171,6 +183,16 @@ def list_work(app):
         for group in rng.sample(["notify", "audit", "mail"], 3):
             yield partial(app.read, group, rng.randint(2, 6))
         yield app.storage.checkpoint
+
+
+def _grow_groups(app, day):
+    """Register both groups of rides too small, and then grow one of them each morning."""
+    if day == 0:
+        app.configure("rides", **TOPICS["rides"])
+        for group in ("billing", "notify"):
+            app.storage.register_group(group, "rides", 1)
+    else:
+        app.storage.register_group("notify" if day == 1 else "billing", "rides", 2)
 
 
 def _age(app, day):

@@ -332,7 +332,7 @@ def broker_page() -> str:
         "metrics. See also [running a broker](running-a-broker.md).\n",
         "## Settings\n",
         "A configuration file has one key for each setting. Environment variables override the\n"
-        "file, and the file overrides options of the command line.\n",
+        "file, and an option must not contradict either.\n",
         "| Key, option and variable | Default | Meaning |\n|---|---|---|",
     ]
     for key, setting in SETTINGS.items():

@@ -286,8 +286,6 @@ def test_the_broker_warns_about_groups_that_miss_records(tmp_path: Path, caplog)
         client.ask("COMMIT_OFFSET", **me, offset=10)
         client.ask("CONSUME", **me, offset=0)
         assert caplog.text.count(beyond) == 1
-        client.ask("CREATE", topic="orders", partitions=2)
-        assert "do not read the new ones: billing" in caplog.text
     with RunningBroker(tmp_path):
         assert caplog.text.count(beyond) == 2
 

@@ -172,7 +172,7 @@ def test_no_time_limit_keeps_old_segments(tmp_path):
         os.utime(path, (1, 1))
 
     async def work(storage):
-        await storage.lifecycle.create_topic("short", {"retention_hours": 1})
+        await storage.lifecycle.alter_topic("short", {"retention_hours": 1})
         async with asyncio.timeout(60):
             while len(list(log_dir.glob("short/*.log"))) > 1:
                 await asyncio.sleep(0.01)
@@ -204,12 +204,12 @@ def test_a_static_group_that_does_not_match_is_skipped(tmp_path, caplog):
 
     async def work(storage):
         assert [name for name in "abcd" if storage.groups.get(name)] == ["b", "d"]
-        await storage.lifecycle.create_topic("grown", {"partitions": 2})
+        await storage.lifecycle.alter_topic("grown", {"partitions": 2})
 
     start_broker(log_dir, file, work)
     caplog.clear()
     assert start_broker(log_dir, file, work) == "starts_clean"
-    assert [n for n in "abcd" if f"group {n} is skipped" in caplog.text] == ["a", "b", "c"]
+    assert [n for n in "abcd" if f"group {n} is skipped" in caplog.text] == ["a", "c"]
 
 
 @pytest.mark.parametrize(

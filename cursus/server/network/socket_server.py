@@ -57,12 +57,13 @@ class SocketServer:
 
     @classmethod
     async def open(cls, config: Config, storage: Storage, loop: asyncio.AbstractEventLoop) -> Self:
-        """Register the configured groups and bind the port. Raises ``OSError``."""
+        """Grow and register groups as necessary, and bind the port. Raises ``OSError``."""
         codec_threads = ThreadExecutor(loop, _CODEC_THREADS)
         try:
             services = Services(config, storage, loop, codec_threads, SystemRandom())
             _warn_if_retention_still_applies(config, storage)
             services.group_warnings.check_all_offsets()
+            await storage.lifecycle.grow_groups(storage.groups.states)
             await register_static_groups(services)
             return cls(services, listener.bind(config.broker_port, config.host), codec_threads)
         except BaseException:

@@ -106,7 +106,8 @@ def test_a_ready_broker_imports_nothing(tmp_path, transport, monkeypatch):
         LiveCopy(str(broker.log_dir), str(series / "live")).update()
         for text, result in [
             ("log_level: [", "the old configuration stays in use"),
-            ("log_level: debug\nlog_format: json\nlog_levl: info", "configuration was reloaded"),
+            ("log_levl: info", "did you mean log_level"),
+            ("log_level: debug\nlog_format: json", "configuration was reloaded"),
         ]:
             config.write_text(text)
             broker.process.send_signal(signal.SIGHUP)

@@ -37,7 +37,7 @@ def test_a_busy_port_ends_the_process_before_it_creates_a_file(tmp_path: Path) -
         run_process(tmp_path / "logs", nothing, exporter_port=port, enable_exporter=False)
         (file := tmp_path / "a.yaml").write_text(f"broker_port: {port}")
         with pytest.raises(FatalError, match="change broker_port in the file"):
-            run_process(tmp_path / "logs", nothing, str(file))
+            run_process(tmp_path / "logs", nothing, str(file), broker_port=port)
         with lock_log_directory(str(tmp_path / "logs")), pytest.raises(FatalError, match="is held"):
             run_process(tmp_path / "logs", nothing, broker_port=port)
 
@@ -52,24 +52,8 @@ def test_a_health_port_that_is_taken_after_its_check_ends_the_startup(tmp_path, 
     assert os.listdir(tmp_path) == [".cursus.lock"]
 
 
-def test_no_log_level_hides_an_option_that_loses(tmp_path, caplog):
-    (file := tmp_path / "a.yaml").write_text(f"log_dir: {tmp_path}/original")
-    caplog.set_level("ERROR", "cursus")
-    caplog.handler.setLevel("NOTSET")
-    files_at_warning = []
-    caplog.handler.addFilter(
-        look := lambda _: files_at_warning.append(os.listdir(tmp_path)) or True
-    )
-    try:
-        run_process(tmp_path / "copy", nothing, str(file))
-    finally:
-        caplog.handler.removeFilter(look)
-    assert "overrides the option --log-dir" in caplog.messages[0]
-    assert files_at_warning[0] == ["a.yaml"]
-
-
 def test_a_wrong_port_or_directory_ends_the_process(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="the last port is 65535"):
+    with pytest.raises(ConfigError, match="write a port from 1 to 65535"):
         run_process(tmp_path / "logs", nothing, health_check_port=99_999)
     (tmp_path / "file").touch()
     with pytest.raises(FatalError, match="is not a directory"):

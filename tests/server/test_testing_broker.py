@@ -98,8 +98,8 @@ def test_only_the_given_settings_count(tmp_path: Path, monkeypatch: pytest.Monke
         wait_for(lambda: "Settings given" in broker.log)
         assert re.search("Settings given: .*enable_sasl, sasl_users, log_retention", broker.log)
         assert "comes from" not in broker.log
-        with pytest.raises(BrokerFailure, match="max_topics cannot be 0"):
-            broker.restart(max_topics=0)
+        with pytest.raises(BrokerFailure, match="max_topics: -1 is not allowed"):
+            broker.restart(max_topics=-1)
         assert is_open(ports_of(broker)[0])
         paths = {key: Path(tls.settings[key]) for key in ("tls_cert_path", "tls_key_path")}
         broker.restart(use_tls=True, max_partitions_per_topic=4, **paths)

@@ -8,7 +8,6 @@ Source: docs/spec/wire-v2.md, section 2.2; docs/spec/broker.md, section 4.
 """
 
 import asyncio
-import errno
 import logging
 import socket
 import ssl
@@ -25,7 +24,6 @@ _FIRST_RETRY_SECONDS: Final = 0.005
 _MAX_RETRY_SECONDS: Final = 1.0
 _HANDSHAKE_SECONDS: Final = 30.0
 _BACKLOG: Final = 1024
-_LAST_PORT: Final = 65535
 _BOTH_FAMILIES: Final = ("", "::")
 
 
@@ -55,8 +53,6 @@ def check_port(port: int, host: str) -> None:
 
 
 def _resolve_address(port: int, host: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
-    if not 0 <= port <= _LAST_PORT:
-        raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
     if not host:
         return socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET, ("", port)
     # A name such as localhost has several addresses. Prefer IPv4, which more clients can reach.

@@ -107,7 +107,7 @@ def read_topic_setting(key: str, given: Any) -> Any:
             warn(key, given, "a list", "each of its characters counts as a principal")
         elif not hasattr(given, "__iter__"):
             raise argument_error(key, given, "a list of principals")
-        return given
+        return tuple(given)
     if key in {"cleanup_policy", "partitioner", "auth_policy"}:
         return given and _read_text(key, given)
     if given is None and key == "min_in_sync_replicas":

@@ -384,7 +384,7 @@ class BlockingStorage:
 
     @writing
     def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
-        """Create a topic, or change the partition count or the policy of an existing topic."""
+        """Create a topic. If it exists, change nothing, and check that it has these settings."""
         return self._loop.run(self.inner.lifecycle.create_topic(name, given))
 
     @writing

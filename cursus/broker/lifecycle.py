@@ -46,7 +46,12 @@ from cursus.catalogue.findings import FormatError
 from cursus.formats.arguments import argument_error
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
-from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
+from cursus.formats.metadata.topic_changes import (
+    Intent,
+    describe_conflict,
+    drop_unused_lists,
+    imply_access_policy,
+)
 from cursus.storage.disk.executor import Executor
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import Journal
@@ -101,38 +106,63 @@ class Lifecycle:
     # -- topics ----------------------------------------------------------------------------
 
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
-        """Create a topic, or change the partition count or the policy of an existing topic."""
-        name = enum_text(name)
-        return await self._steps.run(partial(self._create, name, _normalize_settings(name, given)))
+        """Create a topic. If it exists, change nothing, and check that it has these settings.
 
-    async def _create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
-        self._topics.refuse_if_marked(name)
-        if (old := self._topics.definitions.get(name)) is None:
-            self._require_unreferenced(name)
-            # An incomplete deletion of an earlier topic with this name may have left references in
-            # the journal.
-            await self._journal.forget_topic(name)
-        change = await self._steps.run_file_job(partial(self.manifest.create, name, fields))
-        self._topics.declare(new := change.definition)
-        for text in (*describe_changes(old, new), *describe_settings(old, new, fields)):
-            log.warning("%s", text)
-        await self.group_steps.grow(self._groups.find_groups_using(name))
-        return change
+        Raises ``StoreError`` with the code ``topic_exists`` if it has others.
+        """
+        return await self.define_topic(name, given, "create")
 
     async def alter_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Add partitions to a topic, or change its policy. Omitted settings keep their values.
 
         ``None`` for ``min_in_sync_replicas`` restores the broker's default.
         """
-        name = enum_text(name)
-        return await self._steps.run(partial(self._alter, name, _normalize_settings(name, given)))
+        return await self.define_topic(name, given, "alter")
 
-    async def _alter(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
+    async def define_topic(
+        self, name: str, given: Mapping[str, Any], intent: Intent, *, stored: bool = False
+    ) -> TopicChange:
+        """Create or alter a topic, as far as ``intent`` allows.
+
+        ``stored`` says that the settings were saved from a topic, so that its policy and its access
+        lists stay as they are.
+        """
+        name = enum_text(name)
+        fields = _normalize_settings(name, given)
+        return await self._steps.run(partial(self._define, name, fields, intent, stored))
+
+    async def _define(
+        self, name: str, fields: Mapping[str, Any], intent: Intent, stored: bool
+    ) -> TopicChange:
         self._topics.refuse_if_marked(name)
-        change = await self._steps.run_file_job(partial(self.manifest.alter, name, fields))
+        if intent == "alter":
+            self._topics.definition(name)  # raises topic_not_found
+        current = self._topics.definitions.get(name)
+        if not stored:
+            fields = imply_access_policy(current, fields)
+        if current is None:
+            self._require_unreferenced(name)
+            # An incomplete deletion of an earlier topic with this name may have left references in
+            # the journal.
+            await self._journal.forget_topic(name)
+        elif intent == "create":
+            return await self._confirm(current, fields)
+        elif not stored:
+            fields = drop_unused_lists(current, fields)
+        save = self.manifest.alter if intent == "alter" else self.manifest.create
+        change = await self._steps.run_file_job(partial(save, name, fields))
         self._topics.declare(change.definition)
         await self.group_steps.grow(self._groups.find_groups_using(name))
         return change
+
+    async def _confirm(self, current: TopicDefinition, fields: Mapping[str, Any]) -> TopicChange:
+        """Answer a request to create a topic that exists. That works on a full disk too."""
+        if conflict := describe_conflict(current, fields):
+            text = f'the topic "{current.name}" exists with other settings: {conflict}'
+            raise StoreError("topic_exists", text, path=current.name, conflict=conflict)
+        if self.manifest.durability_warning is not None:
+            await self._steps.run_file_job(self.manifest.save)
+        return TopicChange(current, created=False, changed=False, opened=range(0))
 
     def _require_unreferenced(self, topic: str) -> None:
         """Refuse a new topic that would take over groups of an earlier topic with this name.
@@ -320,10 +350,10 @@ def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]
     """Return the settings of a topic as plain values, and warn of those that have no effect."""
     if not hasattr(fields, "items"):
         raise argument_error("given", fields, 'a mapping such as {"partitions": 3}')
-    values = {enum_text(key): enum_text(value) for key, value in fields.items()}
-    for key, value in values.items():
-        if key in _SETTINGS:
-            values[key] = read_topic_setting(key, value)
+    values = {}
+    for given_key, value in fields.items():
+        if (key := enum_text(given_key)) in _SETTINGS:
+            values[key] = read_topic_setting(key, enum_text(value))
         else:
             similar = get_close_matches(str(key).lower(), _SETTINGS, 1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_SETTINGS)}"

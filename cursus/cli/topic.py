@@ -1,8 +1,7 @@
 """``cursus topic``: create, alter, delete, truncate, list and describe topics."""
 
 import sys
-from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -28,7 +27,6 @@ from cursus.cli.topic_text import (
     describe_removal,
     explain_settings,
 )
-from cursus.cli.unread_partitions import warn_of_unread_partitions
 lazy from cursus.client import (
     Client,
     Deleted,
@@ -38,15 +36,13 @@ lazy from cursus.client import (
     TopicDefinition,
     Truncated,
 )
-lazy from cursus.client.client import define_topic, find_topic
-lazy from cursus.client.network.responses import to_manifest_entry
-lazy from cursus.formats.metadata import access_risks
-lazy from cursus.formats.metadata.topic_changes import describe_settings
-lazy from cursus.formats.recovery.expectations import Expectations, decode
+lazy from cursus.client.topics import define_topic, find_topic
+lazy from cursus.formats.metadata.access_risks import grants_more
+lazy from cursus.formats.metadata.manifest import Policy
+lazy from cursus.formats.metadata.topic_changes import Intent
+lazy from cursus.formats.recovery.expectations import decode
 lazy from cursus.formats.topic_pattern import topic_matches
 
-#: A topic has no value for "no limit", unlike the broker. These limits are never reached.
-_NO_LIMIT: Final = {"retention_hours": "36500d", "retention_bytes": "1000TB"}
 _name_argument = click.argument("name", shell_complete=complete_topic_names)
 
 
@@ -68,8 +64,7 @@ def _definition_options(command: Any) -> Any:
                 "--retention-hours",
                 type=option_types.HOURS,
                 help="Age at which closed segments are deleted, such as 12 (hours) or 7d. "
-                "0 for the broker's default. To keep records of any age, pass a long time, "
-                f"such as {_NO_LIMIT['retention_hours']}.",
+                "0 for the broker's default, which is no limit unless it is configured.",
             ),
             click.option(
                 "--retention-bytes",
@@ -92,10 +87,13 @@ def _definition_options(command: Any) -> Any:
             click.option("--partitioner", help="hash_key or round_robin."),
             click.option("--auth-policy", help="open, deny_write, deny_read or acl."),
             option_types.one_value_option(
-                "--read-acl", help="Principals that may read, separated by commas."
+                "--read-acl",
+                help="Principals that may read, separated by commas, or * for every user. "
+                "With --write-acl, this sets the policy acl.",
             ),
             option_types.one_value_option(
-                "--write-acl", help="Principals that may write, separated by commas."
+                "--write-acl",
+                help="Principals that may write, separated by commas, or * for every user.",
             ),
             click.option(
                 "--min-in-sync-replicas",
@@ -119,47 +117,36 @@ def _explicit_settings(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _define_topic(
-    client: Client, name: str, settings: dict[str, Any], old: TopicDefinition | None = None
+    client: Client, name: str, settings: dict[str, Any], intent: Intent
 ) -> TopicDefinition:
-    """Create or alter a topic. Warn if its lists have no effect, or it admits more than ``old``."""
+    """Create or alter a topic, with advice for a negative retention."""
     try:
-        definition = await define_topic(client, name, settings)
+        return await define_topic(client, name, settings, intent)
     except InvalidRequest as error:
-        for setting, value in _NO_LIMIT.items():
+        for setting in ("retention_hours", "retention_bytes"):
             if f"{setting} is negative" in error.message:
                 error.message += (
-                    '; a topic has no value for "no limit", so pass a large one, such as '
-                    f"--{setting.replace('_', '-')} {value}"
+                    f"; for no limit, pass 0, and leave the broker's log_{setting} unset"
                 )
         raise
-    before = None if old is None else to_manifest_entry(old)
-    for text in describe_settings(
-        before, to_manifest_entry(definition), settings, "--auth-policy acl"
-    ):
-        print_message(f"warning: {text}")
-    return definition
 
 
-async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) -> bool:
-    """Say what more partitions will mean. Return True if a group may not read them."""
-    if new is None or new <= old:
-        return False
-    print_message(
-        f"{name} grows from {old} to {new} partitions, so keys can move to other partitions"
+def _report_effects(old: TopicDefinition, new: TopicDefinition) -> None:
+    """Print the effects of a change that its options do not show."""
+    if new.partitions > old.partitions:
+        print_message(
+            f"{new.topic} grows from {old.partitions} to {new.partitions} partitions, "
+            "so keys can move to other partitions"
+        )
+    before, after = (
+        Policy(auth_policy=item.auth_policy, read_acl=item.read_acl, write_acl=item.write_acl)
+        for item in (old, new)
     )
-    return await warn_of_unread_partitions(client, name, new)
-
-
-async def _warn_of_access(client: Client, expected: Expectations) -> None:
-    """Warn if the file would give an existing topic more access, as an outdated file can."""
-    current_policies = {}
-    for name in expected.policies:
-        with suppress(NotFound, PermissionDenied):
-            current_policies[name] = (await client.describe(name)).definition.policy
-    for text in access_risks.format_risk_warnings(
-        access_risks.find_risks(expected.policies, {"the broker": current_policies})
-    ):
-        print_message(text)
+    if after.auth_policy != before.auth_policy and grants_more(after, before):
+        print_message(
+            f'warning: ACCESS WIDENS: with the policy {after.auth_policy}, "{new.topic}" admits '
+            f"readers or writers that its earlier policy {before.auth_policy} denied"
+        )
 
 
 @topic.command()
@@ -181,6 +168,9 @@ def create(
     Examples:
       cursus topic create bills --partitions 3 --retention-hours 7d
       cursus topic create --from expected.json
+
+    The command never changes a topic. With --from, a topic that exists must have the settings of
+    the file.
     """
     if (name is None) == (file is None):
         raise click.UsageError("pass a name or --from FILE")
@@ -193,7 +183,7 @@ def create(
         if name is not None:
             if await find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            created = await _define_topic(client, name, settings)
+            created = await _define_topic(client, name, settings, "create")
             print_change(created, as_json, describe_definition("Created", created))
         else:
             topics = await _create_from_file(client, str(file))
@@ -203,25 +193,28 @@ def create(
 
 
 async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
-    """Create or alter the topics of an ``expected.json``."""
-    expected = read_file(file, decode)
-    await _warn_of_access(client, expected)
+    """Create the topics of an ``expected.json``, and check those that exist."""
     created = []
-    for item in expected.topics:
-        with suppress(PermissionDenied):  # creating a topic needs no permission to read
-            if old := await find_topic(client, item.topic):
-                await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
-        created.append(await _define_topic(client, item.topic, item.definition()))
+    for item in read_file(file, decode).topics:
+        # The file can have the definition of a stored topic whose policy ignores its lists.
+        new = await define_topic(client, item.topic, item.definition(), "create", stored=True)
+        if new.auth_policy != "acl" and (new.read_acl or new.write_acl):
+            print_message(
+                f"warning: the file gives {new.topic} the policy {new.auth_policy}, which ignores "
+                f"its access lists; to apply them: cursus topic alter {new.topic} --auth-policy acl"
+            )
+        created.append(new)
     return created
 
 
 @topic.command()
 @_name_argument
 @_definition_options
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+# Scripts pass --yes to every command that changes a topic. This one has nothing to confirm.
+@click.option("--yes", is_flag=True, hidden=True, expose_value=False)
 @target_options
 @json_option
-def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any) -> None:
+def alter(name: str, target: Target, as_json: bool, **definition: Any) -> None:
     """Change the definition of a topic.
 
     Omitted options keep their values.
@@ -229,23 +222,12 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
     \b
     Example:
       cursus topic alter bills --partitions 6
-
-    Existing groups do not read added partitions. The command lists these groups first, and on a
-    terminal it asks for confirmation.
     """
 
     async def work(client: Client) -> None:
         old = await client.topic(name)
-        groups_miss_partitions = await _warn_of_growth(
-            client, name, old.partitions, definition["partitions"]
-        )
-        must_confirm = groups_miss_partitions and not yes and _can_prompt() and sys.stderr.isatty()
-        with interruptible_prompt():
-            if must_confirm and not click.confirm(
-                "Add the partitions? This cannot be undone", err=True
-            ):
-                raise click.ClickException("nothing was done")
-        new = await _define_topic(client, name, _explicit_settings(definition), old)
+        new = await _define_topic(client, name, _explicit_settings(definition), "alter")
+        _report_effects(old, new)
         verb = "Changed nothing in" if new == old else "Changed"
         print_change(new, as_json, describe_definition(verb, new))
 
@@ -288,8 +270,6 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         except PermissionDenied:
             print_message(f"the offsets are not shown, because this client may not read {name}")
             offsets = []
-        if definition.partitions > 1:
-            await warn_of_unread_partitions(client, name, definition.partitions)
         if as_json:
             print_result({"definition": definition, "partitions": offsets}, as_json=True)
             return
@@ -302,14 +282,10 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     run_with_client(target, work)
 
 
-def _can_prompt() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty()
-
-
 def _require_confirmation(name: str, consequence: str) -> None:
     """Ask the user to type the name of the topic. Scripts must use --yes."""
     print_message(consequence)
-    if not _can_prompt():
+    if sys.stdin is None or not sys.stdin.isatty():
         raise click.UsageError("this cannot be undone; add --yes to confirm")
     with interruptible_prompt():
         if click.prompt("Type the name of the topic to continue", err=True) != name:

@@ -16,6 +16,7 @@ _SENTENCES: Final = {
     "partition_not_found": "partition not found: the topic has no partition {partition}",
     "topic_not_assigned_to_group": 'the group reads "{expected}", and a group can read only one '
     'topic; use another group for "{actual}"',
+    "topic_exists": 'the topic "{topic}" exists with other settings',
     "create_topic_failed": 'cannot create or change the topic "{topic}"',
     "event_sourcing_not_enabled": '"{topic}" has no aggregates, because it was not created for '
     "event sourcing",

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 
 from cursus.client import sync
 from cursus.client.network import responses
+from cursus.client.topics import define_topic
 from cursus.official.config import ConnectionConfig, connection_options, default_brokers
 from cursus.official.connecting import call_seconds, connect_sync, official_errors
 from cursus.official.types import TopicCleanupPolicy
@@ -130,19 +131,20 @@ class AdminClient:
             return work(client)
 
     def create_topic(self, topic: str, definition: TopicDefinitionPatch) -> TopicDefinition:
-        """Create a topic, or change an existing topic."""
+        """Create a topic, or return the existing one if it has the given settings."""
         return self._run_with_client(
             lambda client: _convert_definition(client.create_topic(topic, **asdict(definition)))
         )
 
     def update_topic(self, topic: str, patch: TopicDefinitionPatch) -> TopicDefinition:
         """Change an existing topic."""
-
-        def work(client: sync.Client) -> TopicDefinition:
-            client.topic(topic)  # raises if the topic does not exist
-            return _convert_definition(client.create_topic(topic, **asdict(patch)))
-
-        return self._run_with_client(work)
+        settings = asdict(patch)
+        # A patch can restate settings that never change, for which alter_topic() has no options.
+        return self._run_with_client(
+            lambda client: _convert_definition(
+                client.portal.call(define_topic(client.inner, topic, settings, "alter"))
+            )
+        )
 
     def delete_topic(
         self, topic: str, options: DeleteTopicOptions | None = None

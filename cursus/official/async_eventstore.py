@@ -105,7 +105,7 @@ class AsyncEventStore:
         return EventStore(await self._connect_once(), self._topic)
 
     async def create_topic(self, partitions: int) -> None:
-        """Create the topic for the events."""
+        """Create the topic for the events. An existing one must have this many partitions."""
         with official_errors(refusal_is_connection_error=True):
             client = await self._connect_once()
             await client.create_topic(self._topic, partitions, event_sourcing=True)

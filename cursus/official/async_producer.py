@@ -20,6 +20,7 @@ from typing import Self
 
 from cursus import client
 from cursus.client import CursusError
+from cursus.client.topics import create_if_missing
 from cursus.official.config import ProducerConfig
 from cursus.official.connecting import (
     connect,
@@ -63,7 +64,7 @@ class AsyncProducer:
         new_client = await connect(*connect_arguments(config))
         try:
             if config.auto_create_topics:
-                definition = await new_client.create_topic(config.topic, config.partitions)
+                definition = await create_if_missing(new_client, config.topic, config.partitions)
             else:
                 definition = await new_client.topic(config.topic)
         except CursusError as error:

@@ -52,7 +52,7 @@ class EventStore:
         return sync.EventStore(self._connection.ensure_connected(), self._topic)
 
     def create_topic(self, partitions: int) -> None:
-        """Create the topic for the events."""
+        """Create the topic for the events. An existing one must have this many partitions."""
         with official_errors(refusal_is_connection_error=True):
             client = self._connection.ensure_connected()
             client.create_topic(self._topic, partitions, event_sourcing=True)

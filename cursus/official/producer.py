@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, Self
 from cursus.client import CursusError, sync
 from cursus.client.arguments import Seconds
 from cursus.client.sync import ProducerOptions
+from cursus.client.topics import create_if_missing
 from cursus.formats.enum_names import enum_text
 from cursus.official.config import ProducerConfig
 from cursus.official.connecting import (
@@ -168,7 +169,9 @@ class Producer:
         self._client = connect_sync(*connect_arguments(config))
         try:
             if config.auto_create_topics:
-                definition = self._client.create_topic(config.topic, config.partitions)
+                definition = self._client.portal.call(
+                    create_if_missing(self._client.inner, config.topic, config.partitions)
+                )
             else:
                 definition = self._client.topic(config.topic)
             self._bookkeeping.limit(definition.partitions)

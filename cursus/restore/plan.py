@@ -291,6 +291,8 @@ class _Planner:
             if item.leo and item.id not in saved:
                 text = f"{name} partition {item.id} holds other records: the salvage has none"
                 raise RestoreError(records.add_merge_advice(text, wanted.event_sourcing))
+        if description and any(item.leo for item in description.partitions):
+            _refuse_other_cleanup(description.definition, wanted)
         self.result.topics.append(topic)
 
     def _choose_settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:
@@ -547,6 +549,17 @@ def _offsets_by_partition(groups: Iterable[SavedGroup]) -> _Committed:
             for partition, offset in offsets.items():
                 committed[topic, partition][group.group] = offset
     return committed
+
+
+def _refuse_other_cleanup(existing: TopicDefinition, wanted: TopicDefinition) -> None:
+    """Keep a repeated restore from undoing a retention that was set since, and deleting records."""
+    names = ("retention_hours", "retention_bytes", "cleanup_policy")
+    old, new = ({name: getattr(item.policy, name) for name in names} for item in (existing, wanted))
+    if changes := _describe_changes(old, new):
+        raise RestoreError(
+            f"{wanted.name} has records, and the restore would change {changes}; give the topic's "
+            "own values in the file of --expect, or change the topic with `cursus topic alter`"
+        )
 
 
 def _describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:

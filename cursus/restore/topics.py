@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from cursus.client import Client, CursusError, Description, NotAccepted, NotFound
-from cursus.client.client import define_topic
+from cursus.client.topics import define_topic
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.restore.source import RestoreError
 
@@ -63,7 +63,7 @@ async def _apply_definition(client: Client, definition: TopicDefinition) -> None
     description = await describe_if_exists(client, definition.name)
     wanted = settings_of(definition)
     if description is None or settings_of(description.definition) != wanted:
-        await define_topic(client, definition.name, wanted)
+        await define_topic(client, definition.name, wanted, "create_or_alter", stored=True)
 
 
 @asynccontextmanager

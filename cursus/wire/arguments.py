@@ -41,6 +41,9 @@ PROBE_FIELD: Final = "probe"
 #: which upstream Cursus would ignore: it refuses both requests with ``missing_topic``.
 NEW_TOPIC_FIELD: Final = "new_topic"
 EXISTING_TOPIC_FIELD: Final = "existing_topic"
+#: With ``stored=true``, ``CREATE`` has the saved definition of a topic, whose access lists are kept
+#: even if its policy ignores them. Upstream Cursus always keeps them.
+STORED_FIELD: Final = "stored"
 #: With ``report_blocked=true``, a fetch fails at a transaction whose marker is lost, instead of
 #: returning no records. It is optional, because an error ends the consumers of other clients.
 REPORT_BLOCKED_FIELD: Final = "report_blocked"

@@ -205,6 +205,7 @@ _CONFLICT: Final = {
     "producer_reinitialization_required": "The producer must be initialised again.",
     "snapshot_version_exceeds_stream": "The snapshot is newer than the stream of its key.",
     "topic_delete_blocked": "The topic is in use and cannot be deleted now.",
+    "topic_exists": "The topic exists with other settings than the request has.",
     "topic_lifecycle_pending": "The topic is being truncated or deleted.",
     "topic_not_assigned_to_group": "The group is registered for a different topic.",
     "topic_revision_conflict": "The topic has changed since the expected revision.",

@@ -222,7 +222,7 @@ def test_after_a_complete_recovery_it_reports_no_loss_and_names_the_remaining_st
 
 def test_the_plan_names_an_access_list_that_would_be_dropped():
     with BlockingRuntime.start("log", SETTINGS) as runtime:
-        runtime.storage.create_topic("orders", {"auth_policy": "acl", "read_acl": ["ann"]})
+        runtime.storage.alter_topic("orders", {"auth_policy": "acl", "read_acl": ["ann"]})
     assert replace(*WHOLE[:-1])[1].startswith('ACCESS WIDENS: "orders" will admit clients that')
     status, said = replace("--log-dir=backup", "--with=log", "--archive=archive")
     assert (status, "WIDENS" in said) == (0, False)

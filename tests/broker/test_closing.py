@@ -25,7 +25,7 @@ from cursus.storage.metadata.manifest_store import TopicChange
 #: Every operation that writes files or opens them.
 OPERATIONS: Final[dict[str, Callable[[BlockingStorage, BlockingRuntime], object]]] = {
     "create_topic": lambda storage, _: storage.create_topic("new", {"partitions": 2}),
-    "create_topic, grown": lambda storage, _: storage.create_topic("orders", {"partitions": 3}),
+    "alter_topic": lambda storage, _: storage.alter_topic("orders", {"partitions": 3}),
     "delete_topic": lambda storage, _: storage.delete_topic("other"),
     "truncate_topic": lambda storage, _: storage.truncate_topic(
         "other", storage.topics["other"].revision

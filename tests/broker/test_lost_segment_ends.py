@@ -199,7 +199,7 @@ def test_the_brokers_own_work_and_the_gaps_of_the_start_raise_no_alarm(tmp_path,
         log.roll()
         offsets = check(storage)
     with start(tmp_path) as runtime:
-        runtime.storage.create_topic("t", {"partitions": 1, "cleanup_policy": "delete"})
+        runtime.storage.alter_topic("t", {"partitions": 1, "cleanup_policy": "delete"})
         assert check(runtime.storage) == offsets
         cut(tmp_path, 20, 3)  # a gap that the start found excuses no further loss
         with pytest.raises(DamagedRecordError, match="has lost offsets 23 to 26"):

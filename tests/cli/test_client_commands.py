@@ -24,12 +24,8 @@ def broker(served: BrokerProcess, monkeypatch: pytest.MonkeyPatch) -> BrokerProc
 
 
 def test_topics(broker: BrokerProcess, cursus: Cursus) -> None:
-    created = cursus("topic", "create", "a.b", "--partitions", "2", "--read-acl", "x,y", "--json")
-    assert (created.status, created.json["partitions"], created.json["read_acl"]) == (
-        0,
-        2,
-        ["x", "y"],
-    )
+    created = cursus("topic", "create", "a.b", "--partitions", "2", "--json")
+    assert (created.status, created.json["partitions"]) == (0, 2)
     assert cursus("topic", "create", "a.b").status == 1
     assert cursus("topic", "create", "axb", "--partitions", "1").status == 0
     assert cursus("topic", "alter", "a.b", "--partitions", "3").rows[0]["partitions"] == "3"

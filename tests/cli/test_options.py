@@ -127,7 +127,7 @@ def test_units_in_the_options_of_the_broker(cursus, monkeypatch, tmp_path):
 
 def test_a_topic_as_people_type_it(broker, cursus):
     words = "--retention-hours 7d --retention-bytes 1GB --timeout 50s --read-acl 'a, b,'"
-    words += " --cleanup-policy 'delete, compact' --json"
+    words += " --write-acl a --cleanup-policy 'delete, compact' --json"
     created = cursus("topic", "create", "t", *shlex.split(words))
     assert (created.json["retention_hours"], created.json["retention_bytes"]) == (
         168,
@@ -137,7 +137,7 @@ def test_a_topic_as_people_type_it(broker, cursus):
         ["a", "b"],
         "delete,compact",
     )
-    assert "use --auth-policy acl" in created.err
+    assert (created.json["auth_policy"], created.err) == ("acl", "")
 
 
 def test_keys_and_formats(broker, cursus):

@@ -130,7 +130,7 @@ def test_a_refusal_ends_the_command_while_its_input_is_open(client):
     with start_cursus("produce", "t") as process:
         process.stdin.write(b"one\n")
         wait_for(lambda: client.offsets("t")[0].latest == 1)
-        client.create_topic("t", auth_policy="deny_write")
+        client.alter_topic("t", auth_policy="deny_write")
         process.stdin.write(b"two\n")
         assert process.wait(60) == 1
         assert b"1 accepted, 0 unknown, and nothing else" in process.stderr.read()
@@ -190,18 +190,6 @@ def test_aggregates_are_escaped_once_on_a_terminal(client):
     assert run_on_terminal("aggregate", "snapshot", "a", "k") == (0, "version 1\n\\x1b[2Jx\n")
     status, screen = run_on_terminal("aggregate", "read", "a", "k", "--no-snapshot")
     assert (status, " \\x1b[2Jxx" in screen, len(screen) < 20_000) == (0, True, True)
-
-
-@pytest.mark.slow
-def test_alter_asks_on_a_terminal_before_groups_miss_partitions(client):
-    client.register_group("g", "t")
-    status, screen = run_on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"n\n")
-    assert (status, client.topic("t").partitions) == (1, 1)
-    assert screen.index("group g does not read partition 1 of t") < screen.index(
-        "Add the partitions?"
-    )
-    assert run_on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"y\n")[0] == 0
-    assert client.topic("t").partitions == 2
 
 
 @pytest.mark.slow

@@ -130,7 +130,7 @@ def test_a_marker_is_another_record(cursus, restore_to_new_broker):
 def test_a_removed_last_record_causes_a_warning(cursus, restore_to_new_broker, work):
     with restore_to_new_broker("saved") as (client, broker):
         policy = {"retention_bytes": 1} if work == "retain" else {"cleanup_policy": "compact"}
-        client.create_topic("orders", **policy)
+        client.alter_topic("orders", **policy)
         publish(client, 12, key="9")
         storage = broker.storage
         # Compaction keeps the last record of each producer that it knows.
@@ -180,7 +180,7 @@ def test_topics_restored_one_by_one_keep_their_last_records(
 )
 def test_a_closed_topic_is_named_with_its_login(cursus, restore_to_new_broker, policy, need):
     with restore_to_new_broker("saved") as (client, _):
-        client.create_topic("audit", **policy)
+        client.alter_topic("audit", **policy)
         result = reset(cursus, "saved")
         assert result.status == 1
         assert f'moving group auditor, watch needs access to "audit" ({need})\n' in result.err
@@ -197,8 +197,8 @@ def test_each_login_moves_its_own_topic(cursus, salvage_dir, tmp_path, monkeypat
         monkeypatch.setenv("CURSUS_TOKEN", "secret")
         assert cursus("restore", str(salvage_dir), "--positions", file, "--execute").status == 0
         with sync.Client(address, principal="eve", token="secret") as client:
-            client.create_topic("audit", auth_policy="acl", read_acl=["eve"])
-            client.create_topic("orders", auth_policy="acl", read_acl=["ann"])
+            client.alter_topic("audit", auth_policy="acl", read_acl=["eve"])
+            client.alter_topic("orders", auth_policy="acl", read_acl=["ann"])
         words = ("offset", "reset", "--from", file, "--execute")
         assert '"audit" (as "eve")' in cursus(*words).err
         assert cursus(*words, "--topic", "audit", "--principal", "eve").status == 0

@@ -52,7 +52,7 @@ def test_eight_commands_recover_what_the_backup_covers(tmp_path, monkeypatch):
         for key in CARTS:
             store.append(key, "opened", version=1)
             store.save_snapshot(key, key.upper(), version=1)
-        client.create_topic("carts", 5)
+        client.alter_topic("carts", 5)
         produce_rides(client, range(30))
         consume_as_billing(client)
         # An idle broker can still rename a checkpoint.

@@ -1,14 +1,44 @@
-"""``cursus topic create --from`` on topics that exist."""
+"""``cursus topic create --from`` on topics that exist, and with access lists."""
 
 import json
 
+import pytest
 
-def test_a_file_that_opens_an_existing_topic_gets_a_warning(broker, cursus, tmp_path):
-    assert cursus("topic", "create", "pay", "--auth-policy", "acl", "--read-acl", "hr").status == 0
+
+@pytest.fixture
+def create_from(broker, cursus, tmp_path):
+    def create(*topics):
+        file = tmp_path / "expected.json"
+        file.write_text(json.dumps({"topics": [{"partitions": 4} | item for item in topics]}))
+        return cursus("topic", "create", "--from", str(file))
+
+    return create
+
+
+def policy_of(cursus, topic):
+    return cursus("topic", "describe", topic, "--json").json["definition"]["auth_policy"]
+
+
+def test_an_outdated_file_opens_no_topic(cursus, create_from):
+    assert cursus("topic", "create", "pay", "--read-acl", "hr", "--write-acl", "hr").status == 0
     assert cursus("topic", "create", "news").status == 0
-    file = tmp_path / "outdated.json"
-    topics = [{"topic": name, "partitions": 4} for name in ("new", "news", "pay")]
-    file.write_text(json.dumps({"topics": topics}))
-    result = cursus("topic", "create", "--from", str(file))
-    assert result.status == 0
-    assert result.err == 'ACCESS WIDENS: "pay" will admit clients that the broker denies\n'
+    assert create_from({"topic": "new"}, {"topic": "news"}).status == 0
+    result = create_from({"topic": "pay"})
+    assert (result.status, policy_of(cursus, "pay")) == (1, "acl")
+    assert "auth_policy is acl, not open; read_acl is [hr], not []" in result.err
+
+
+def test_lists_without_a_policy_apply_or_are_refused(cursus, create_from):
+    result = create_from({"topic": "pay", "read_acl": ["hr"]})
+    assert (result.status, "read_acl needs write_acl" in result.err) == (2, True)
+    assert create_from({"topic": "pay", "read_acl": ["hr"], "write_acl": ["hr"]}).status == 0
+    assert policy_of(cursus, "pay") == "acl"
+
+
+def test_the_file_of_a_stored_topic_with_ignored_lists_keeps_its_policy(cursus, create_from):
+    result = create_from({"topic": "old", "auth_policy": "open", "read_acl": ["hr"]})
+    assert (result.status, policy_of(cursus, "old")) == (0, "open")
+    assert cursus(*result.err.partition("to apply them: cursus ")[2].split()).status == 0
+    assert policy_of(cursus, "old") == "acl"
+    opened = cursus("topic", "alter", "old", "--auth-policy", "open", "--yes")
+    assert (opened.status, "ACCESS WIDENS" in opened.err) == (0, True)

@@ -84,7 +84,7 @@ TABLE = [
     ("pass_address", {"kind": aio.Producer}, TypeError, "client must"),
     ("pass_address", {"kind": cursus.Producer}, TypeError, "config must"),
     ("create", {"partitions": 2.0, "idempotent": 1, "retention_hours": "5"}, (2, True, 5), ""),
-    ("create", {"partitions": 1, "read_acl": ["hr"]}, (1, False, 0), "ignores its read_acl"),
+    ("create", {"partitions": 1, "read_acl": ["hr"]}, aio.InvalidRequest, "needs write_acl"),
     ("append", {"version": 1.0, "metadata": None, "unique": "false"}, 1, ""),
     ("append", {"version": 1, "metadata": {}}, TypeError, "metadata must"),
     ("append", {"version": 2}, aio.VersionConflict, '": the next version is 1; read'),

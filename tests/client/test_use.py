@@ -25,9 +25,9 @@ from cursus.client import (
 def test_topics_are_created_changed_and_deleted(served: BrokerProcess) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
-            made = await client.create_topic("bills", 3, retention_hours=24, read_acl=["a", "b"])
-            assert (made.partitions, made.retention_hours, made.read_acl) == (3, 24, ("a", "b"))
-            changed = await client.create_topic("bills", 5)
+            made = await client.create_topic("bills", 3, retention_hours=24)
+            assert (made.partitions, made.retention_hours) == (3, 24)
+            changed = await client.alter_topic("bills", 5)
             assert (changed.partitions, changed.retention_hours) == (5, 24)
             assert await client.topic("bills") == changed
             assert "bills" in await client.topics()

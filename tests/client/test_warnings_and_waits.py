@@ -1,4 +1,4 @@
-"""Calls whose effect can surprise: changed topics, a full disk, new groups and time limits."""
+"""Calls whose effect can surprise: a full disk, new groups and time limits."""
 
 import asyncio
 from contextlib import closing
@@ -23,21 +23,6 @@ SHORTAGE = "9 bytes would leave 1 free; 5 have to stay"
 def client(served):
     with Client(served.address, tls=served.tls) as client:
         yield client
-
-
-def test_create_topic_logs_only_a_change(client, caplog):
-    for hours in (87600, 87600, None, 168):
-        client.create_topic("pay", 1, retention_hours=hours)
-    assert caplog.messages == [
-        'changed the existing topic "pay": retention_hours from 87600 to 168'
-    ]
-
-
-@pytest.mark.parametrize(("old", "widens"), [("acl", True), ("deny_read", True), ("open", False)])
-def test_a_policy_that_admits_more_gets_a_warning(client, caplog, old, widens):
-    client.create_topic("pay", 1, auth_policy=old)
-    client.create_topic("pay", auth_policy="deny_write")
-    assert ("ACCESS WIDENS" in caplog.text) is widens
 
 
 def test_round_robin_keeps_the_order_of_a_key_and_warns_once(client, caplog):

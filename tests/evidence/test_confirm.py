@@ -197,7 +197,7 @@ def delete(running: Store) -> None:
 
 
 def grow(running: Store) -> None:
-    running.storage.create_topic("churn", {"partitions": 3})
+    running.storage.alter_topic("churn", {"partitions": 3})
 
 
 def truncate(running: Store) -> None:

@@ -35,7 +35,7 @@ def original(tmp_path_factory):
         client.register_group("mail", "orders")
         client.register_group("auditor", "audit")
         client.register_group("watch", "*r*s", partition_count=1)
-        client.create_topic("audit", auth_policy="acl", read_acl=["eve"], write_acl=["ann"])
+        client.alter_topic("audit", auth_policy="acl", read_acl=["eve"], write_acl=["ann"])
     with BlockingRuntime.start(str(folder / "logs")) as runtime:
         storage = runtime.storage
         storage.publish("orders", 0, [Record(key=key, payload=value) for key, value in ORDERS])
@@ -199,12 +199,33 @@ def test_a_topic_with_other_records_is_refused(cursus, client, saved, topic, par
     client.create_topic("orders", 2, idempotent=True)
     client.create_topic("audit", 1)
     cursus("produce", topic, "--partition", str(partition), stdin=b"foreign\n" * count)
-    client.create_topic("audit", auth_policy="deny_read")
+    client.alter_topic("audit", auth_policy="deny_read")
     found = cursus("restore", str(saved), "--execute")
     assert found.status == 1
     assert f"{topic} partition {partition} holds other records" in found.err
     assert "carts" not in client.topics()
     assert client.topic("audit").auth_policy == "deny_read"
+
+
+def test_a_repeated_restore_does_not_undo_a_later_retention(cursus, client, saved):
+    assert cursus("restore", str(saved), "--execute").status == 0
+    client.alter_topic("orders", retention_hours=8760)
+    found = cursus("restore", str(saved), "--execute")
+    assert (found.status, client.topic("orders").retention_hours) == (1, 8760)
+    assert "would change retention_hours from 8760 to 0" in found.err
+
+
+@pytest.mark.parametrize("policy", ["open", "deny_write"])
+def test_a_stored_topic_with_ignored_lists_is_restored_as_it_was(cursus, client, tmp_path, policy):
+    with BlockingRuntime.start(str(tmp_path / "old")) as runtime:
+        storage, given = runtime.storage, {"auth_policy": policy, "read_acl": ["hr"]}
+        storage.run(storage.inner.lifecycle.define_topic("pay", given, "create", stored=True))
+        storage.publish("pay", 0, [Record(payload=b"salary")])
+    salvage(str(tmp_path / "old"), str(tmp_path / "out"))
+    assert cursus("restore", str(tmp_path / "out"), "--execute").status == 0
+    restored = client.topic("pay")
+    assert (restored.auth_policy, restored.read_acl) == (policy, ("hr",))
+    assert client.offsets("pay")[0].latest == 1
 
 
 def test_an_existing_topic_gets_the_saved_settings_if_it_can(cursus, client, saved):

@@ -31,7 +31,7 @@ def state(client, topics):
     """The settings, the groups and the committed records that a broker serves."""
     settings = {name: settings_of(client.describe(name).definition) for name in topics}
     groups = {name: client.group(name).topic_name for name in client.groups()}
-    client.create_topic("audit-trail", auth_policy="open")
+    client.alter_topic("audit-trail", auth_policy="open")
     logs = defaultdict(dict)
     for name in topics:
         with sync.Consumer(client, name, until="end") as consumer:

@@ -46,7 +46,7 @@ def alter(site, *changes, topic=TOPIC):
     """Make each change, and let retention run after it."""
     with site.storage() as storage:
         for change in changes:
-            storage.create_topic(topic, change)
+            storage.alter_topic(topic, change)
             for partition in range(storage.topics[topic].partitions):
                 storage.partition(topic, partition).apply_retention()
 
@@ -135,14 +135,14 @@ def test_only_offsets_that_the_backup_has_are_named(site):
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [0, 1, 2])
 def test_ordinary_retention_beside_an_old_backup_gets_no_warning(site, changes):
-    """Two changes of an ACL could hide one of a limit, so the age of the records must decide."""
+    """Two other changes could hide one of a limit, so the age of the records must decide."""
     fill(site)
     site.commit("billing", TOPIC, 4)
     for segment in sorted((site.logs / TOPIC).glob("*.log"))[:2] if changes == 2 else ():
         os.utime(segment, (time.time() - 8 * DAY,) * 2)
     site.back_up("backup")
     site.commit("billing", TOPIC, 30)
-    alter(site, *({"write_acl": [name]} for name in ("ann", "bob")[:changes]))
+    alter(site, *({"partitioner": name} for name in ("round_robin", "hash_key")[:changes]))
     # The limit of the broker, which the verdict is not told.
     settings = Settings(log=LogSettings(log_retention_bytes=1))
     with BlockingRuntime.start(str(site.logs), settings) as runtime:

@@ -57,7 +57,7 @@ def test_constants_and_registries_are_those_of_the_vectors() -> None:
     assert VECTORS["error_classes"] == {item.name.lower(): item.value for item in ErrorClass}
 
 
-def test_error_codes_are_those_of_the_vectors_and_six_of_later_decisions() -> None:
+def test_error_codes_are_those_of_the_vectors_and_of_later_decisions() -> None:
     wanted = {item["code"]: (item["class"], item["retryable"]) for item in VECTORS["error_codes"]}
     found = {
         code: (entry.error_class.name.lower(), entry.error_class.retryable)
@@ -68,6 +68,7 @@ def test_error_codes_are_those_of_the_vectors_and_six_of_later_decisions() -> No
         "invalid_isolation": ("validation", False),
         "invalid_producer_id": ("validation", False),
         "invalid_since": ("validation", False),
+        "topic_exists": ("conflict", False),
         "transaction_limit_exceeded": ("internal", False),
         "storage_headroom_exhausted": ("availability", True),
     }

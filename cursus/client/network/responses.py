@@ -185,13 +185,6 @@ def parse_definition(response: bytes) -> TopicDefinition:
     return convert_fields(values, TopicDefinition)
 
 
-def to_manifest_entry(definition: TopicDefinition) -> topic_manifest.TopicDefinition:
-    """Convert a definition to the form that the broker stores."""
-    values = msgspec.structs.asdict(definition)
-    entry = {**values, "name": definition.topic, "policy": values}
-    return msgspec.convert(entry, topic_manifest.TopicDefinition)
-
-
 def parse_assignment(response: bytes) -> Assignment:
     """Parse the response to ``JOIN_GROUP`` or ``SYNC_GROUP``."""
     values = parse_fields(response)

@@ -17,6 +17,7 @@ import msgspec
 from cursus.console.name_lists import format_names
 from cursus.formats.json import user_json
 from cursus.formats.metadata.manifest import Policy
+from cursus.formats.metadata.topic_changes import ACCESS_LISTS, imply_access_policy
 
 
 class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,10 +31,17 @@ class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     idempotent: bool = False
     event_sourcing: bool = False
     partitioner: str = "hash_key"
-    auth_policy: str = "open"
+    auth_policy: str = ""
     read_acl: tuple[str, ...] = ()
     write_acl: tuple[str, ...] = ()
     min_in_sync_replicas: int | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        """Choose the policy if the file has none. A file that a tool has written always has one."""
+        if not self.auth_policy:
+            lists = {name: names for name in ACCESS_LISTS if (names := getattr(self, name))}
+            policy = imply_access_policy(None, lists).get("auth_policy", "open")
+            msgspec.structs.force_setattr(self, "auth_policy", policy)
 
     def definition(self) -> dict[str, Any]:
         """Return the definition without the topic name."""

@@ -55,11 +55,12 @@ _ENTRIES: Final = (
     Entry(
         Command.CREATE,
         topics.create,
-        "Create a topic, or change the named fields of one that exists.",
+        "Create a topic, or change the named fields of one that exists. With new_topic in place of "
+        "topic, it never changes one, and with existing_topic it never creates one.",
         _ADMIN,
         "topic [partitions] [replication_factor] [idempotent] [event_sourcing] "
         "[min_in_sync_replicas] [cleanup_policy] [retention_hours] [retention_bytes] "
-        "[partitioner] [auth_policy] [read_acl] [write_acl]",
+        "[partitioner] [auth_policy] [read_acl] [write_acl] [stored]",
     ),
     Entry(
         Command.ALTER_TOPIC_CONFIG,

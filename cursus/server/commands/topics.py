@@ -17,12 +17,19 @@ from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.metadata.topic_changes import Intent
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
 from cursus.server.context.responses import Outcome, RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
-from cursus.wire.arguments import EXISTING_TOPIC_FIELD, parse_signed, parse_unsigned
+from cursus.wire.arguments import (
+    EXISTING_TOPIC_FIELD,
+    NEW_TOPIC_FIELD,
+    STORED_FIELD,
+    parse_signed,
+    parse_unsigned,
+)
 from cursus.wire.reasons import INVALID_FIELD
 
 _USAGE: Final = {
@@ -149,17 +156,24 @@ def _check_min_replicas(requested: int | None) -> None:
 # -- create and alter ----------------------------------------------------------------------
 
 
+def _parse_intent(call: Call) -> tuple[str, Intent]:
+    """Return the topic of a CREATE, and what the field that names it allows."""
+    if name := call.get(NEW_TOPIC_FIELD):
+        return name, "create"
+    if name := call.get(EXISTING_TOPIC_FIELD):
+        return name, "alter"
+    return _require_topic(call), "create_or_alter"
+
+
 async def create(call: Call) -> bytes:
     """Create a topic, or change the given settings of an existing topic."""
-    lifecycle = call.services.storage.lifecycle
-    if name := call.get(EXISTING_TOPIC_FIELD):
-        step = lifecycle.alter_topic
-    else:
-        name, step = _require_topic(call), lifecycle.create_topic
+    name, intent = _parse_intent(call)
     call.services.refuse_if_unavailable(_require_valid_name(name))
     settings = _parse_settings(call.arguments)
+    stored = call.get(STORED_FIELD) == "true"
+    lifecycle = call.services.storage.lifecycle
     try:
-        change = await step(name, settings)
+        change = await lifecycle.define_topic(name, settings, intent, stored=stored)
     except (FormatError, StoreError) as error:
         raise _create_error(name, error) from error
     if change.created:
@@ -180,8 +194,10 @@ async def create(call: Call) -> bytes:
 
 #: Error codes of the storage for invalid policies, each with the name of the invalid field.
 _POLICY_REFUSALS: Final = {
+    "auth_policy_invalid": "",
     "event_topic_compaction_forbidden": "cleanup_policy",
     "event_topic_retention_forbidden": "",
+    "internal_topic_contract_mismatch": "",
     "retention_hours_negative": "",
     "retention_bytes_negative": "",
 }
@@ -190,6 +206,8 @@ _POLICY_REFUSALS: Final = {
 def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
     if error.code == "topic_not_found":
         return refuse(error.code, topic=name)
+    if error.code == "topic_exists":
+        return refuse(error.code, topic=name, reason=error.detail["conflict"])
     if error.code in _POLICY_REFUSALS:
         field = _POLICY_REFUSALS[error.code]
         extra_fields = {"field": field} if field else {}

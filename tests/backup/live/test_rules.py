@@ -163,7 +163,7 @@ def test_the_updates_go_on_when_the_volume_is_back(shop):
     ("change", "message"),
     [
         (lambda client: client.create_topic("later", 1), "later/ .* has lost the topic"),
-        (lambda client: client.create_topic("orders", 2), "has gone back"),
+        (lambda client: client.alter_topic("orders", 2), "has gone back"),
     ],
 )
 def test_an_older_manifest_is_not_taken_for_a_deletion(shop, change, message):
@@ -366,7 +366,7 @@ def test_later_compaction_does_not_hide_damage(shop):
 
 def alter_topic(shop, topic, **policy):
     with Client(shop.broker.address) as client:
-        client.create_topic(topic, **policy)
+        client.alter_topic(topic, **policy)
 
 
 @pytest.mark.parametrize(

@@ -242,7 +242,7 @@ class Work:
         topic, _ = self._choose_partition(topic)
         name = self.rng.choice([*TOPIC_SETTINGS])
         change = change or {name: self.rng.choice(TOPIC_SETTINGS[name])}
-        self.storage.create_topic(topic, change)
+        self.storage.alter_topic(topic, change)
         self.note_limits()
         return f"alter {topic} to {change}"
 

@@ -113,7 +113,7 @@ def test_a_recovery_that_keeps_every_offset_has_no_notes(tmp_path):
 
 def test_a_gap_in_a_compacted_topic_warns_of_older_values(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("rides", {"cleanup_policy": "compact"})
+        runtime.storage.alter_topic("rides", {"cleanup_policy": "compact"})
     remove_segment(logs / SECOND)
     assert list_notes(verdict_document(logs)["way_out"]) == [
         'Keys of the compacted topic "rides" may have an older value again, or none.',
@@ -163,7 +163,7 @@ def test_an_older_manifest_warns_until_the_settings_are_corrected(logs, partitio
     manifest = (logs / layout.MANIFEST).read_bytes()
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.truncate_topic("carts", 1)
-        runtime.storage.create_topic("payments", {"partitions": partitions})
+        runtime.storage.alter_topic("payments", {"partitions": partitions})
     (logs / layout.MANIFEST).write_bytes(manifest)
     assert OUTDATED_MANIFEST in join_texts(verdict_document(logs)["way_out"])
     report = recover(logs)

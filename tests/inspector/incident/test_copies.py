@@ -141,7 +141,7 @@ def test_an_event_from_a_copy_that_cannot_be_sent_is_not_called_recovered(logs, 
 def protect(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
         policy = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}
-        runtime.storage.create_topic("rides", policy)
+        runtime.storage.alter_topic("rides", policy)
 
 
 def get_access(report):
@@ -482,7 +482,7 @@ def test_the_steps_reach_their_end_after_copytruncate_in_a_renamed_folder(logs, 
 
 def test_a_topic_that_only_the_journal_still_has_gets_the_settings_of_a_copy(logs, tmp_path):
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("payments", {"auth_policy": "acl", "read_acl": ["hr"]})
+        runtime.storage.alter_topic("payments", {"auth_policy": "acl", "read_acl": ["hr"]})
     backup = copy(logs, tmp_path / "backup")
     shutil.rmtree(logs / "payments")
     (logs / layout.MANIFEST).unlink()

@@ -81,7 +81,7 @@ def test_a_group_that_has_passed_the_gap_may_miss_what_a_backup_restores(logs, r
 
 def test_no_transaction_that_a_backup_restores_at_the_log_start_is_incomplete(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("payments", {"partitions": 2})
+        runtime.storage.alter_topic("payments", {"partitions": 2})
         runtime.storage.publish("payments", 1, [Record(payload=b"shows the common history")])
     backup = copy(logs, Path("backup").resolve())
     with BlockingRuntime.start(str(logs)) as runtime:

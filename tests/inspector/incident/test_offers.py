@@ -27,7 +27,7 @@ def make_old(logs):
 
 def shorten_retention(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("rides", {"retention_bytes": 100})
+        runtime.storage.alter_topic("rides", {"retention_bytes": 100})
 
 
 def lose_head(logs):

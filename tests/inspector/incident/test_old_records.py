@@ -148,7 +148,7 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
 @pytest.mark.parametrize("shares_a_partition", [False, True])
 def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_a_partition):
     with BlockingRuntime.start(str(shop)) as runtime:
-        runtime.storage.create_topic("orders", {"retention_hours": 24})
+        runtime.storage.alter_topic("orders", {"retention_hours": 24})
         send(runtime.storage, "orders", int(shares_a_partition), partition=1)
     backup, young = (copy(shop, shop.parent / name) for name in ("backup", "young"))
     with BlockingRuntime.start(str(shop)) as runtime:

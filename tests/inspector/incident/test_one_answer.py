@@ -116,7 +116,7 @@ def test_what_retention_removed_before_a_change_to_compaction_is_no_loss(logs):
         (logs / path).unlink()
         (logs / path).with_suffix(".index").unlink()
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("rides", {"cleanup_policy": "compact"})
+        runtime.storage.alter_topic("rides", {"cleanup_policy": "compact"})
     assert kinds(verdict_document(logs)) == []
     assert salvage_with_report(str(logs), "saved").complete
     zero(logs / f"rides/{layout.segment_log(0, 20)}", 3, 3)

@@ -85,7 +85,7 @@ def run_random_history(root, rng):
                     storage.delete_topic(topic)
                 case "grow":
                     more = {"partitions": definition.partitions + 1}
-                    storage.create_topic(topic, SETTINGS[topic] | more)
+                    storage.alter_topic(topic, SETTINGS[topic] | more)
         if rng.random() < 0.5 and (topic := rng.choice(sorted(SETTINGS))) in storage.topics:
             storage.delete_topic(topic)
         declared = set(storage.topics)

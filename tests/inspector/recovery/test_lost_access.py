@@ -32,7 +32,7 @@ def logs(tmp_path):
 
 def alter(logs, **settings):
     with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("pay", settings)
+        runtime.storage.alter_topic("pay", settings)
 
 
 def edit(logs, old, new):
@@ -170,8 +170,9 @@ def test_replace_takes_what_it_can_from_a_report(logs, tmp_path, report, first):
 
 def test_the_revision_of_a_deleted_empty_topic_is_not_compared(logs, tmp_path):
     with BlockingRuntime.start(str(logs)) as runtime:
-        for hours in (1, 2, 3):
-            runtime.storage.create_topic("tax", {"partitions": 1, "retention_hours": hours})
+        runtime.storage.create_topic("tax", {"partitions": 1, "retention_hours": 1})
+        for hours in (2, 3):
+            runtime.storage.alter_topic("tax", {"retention_hours": hours})
     backup = shutil.copytree(logs, tmp_path / "backup")
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.delete_topic("tax")

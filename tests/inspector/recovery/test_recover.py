@@ -52,7 +52,7 @@ def original(tmp_path_factory):
         client.register_group("mail", "orders")
         client.register_group("auditor", "audit")
         client.register_group("watch", "*", partition_count=1)
-        client.create_topic("audit", **DOOR)
+        client.alter_topic("audit", **DOOR)
         client.create_topic("sealed", 1, auth_policy="deny_read")
     with BlockingRuntime.start(str(log_dir)) as runtime:
         storage = runtime.storage
@@ -236,7 +236,7 @@ def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, 
 @pytest.mark.slow
 def test_an_outdated_file_of_expectations_is_named_first(recover, source, out, tmp_path, capsys):
     with BlockingRuntime.start(str(source)) as runtime:
-        runtime.storage.create_topic("orders", DOOR)
+        runtime.storage.alter_topic("orders", DOOR)
     file = tmp_path / "outdated.json"
     file.write_text(json.dumps({"topics": [{"topic": "audit", "partitions": 1}]}))
     status, said, _ = recover("--expect", file)
@@ -261,10 +261,10 @@ def test_a_lost_manifest_that_a_copy_replaces_is_no_sign_of_lost_records(recover
 def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, out, tmp_path):
     with BlockingRuntime.start(str(source)) as runtime:
         for hours in (360, 720):
-            runtime.storage.create_topic("orders", {"retention_hours": hours})
+            runtime.storage.alter_topic("orders", {"retention_hours": hours})
     subprocess.run(["cp", "-a", source, tmp_path / "old"], check=True)
     with BlockingRuntime.start(str(source)) as runtime:
-        runtime.storage.create_topic("orders", DOOR)
+        runtime.storage.alter_topic("orders", DOOR)
     recover()
     for name in ("newer", "live"):
         subprocess.run(["cp", "-a", out / "new", tmp_path / name], check=True)

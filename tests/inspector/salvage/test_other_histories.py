@@ -97,7 +97,7 @@ def test_the_present_life_is_filled_beside_an_earlier_one(renew, logs):
 
 def test_an_intact_sibling_partition_shows_that_a_commit_is_from_an_earlier_life(logs):
     with run_teller(logs) as teller:
-        teller.storage.create_topic("debits", {"partitions": 2})
+        teller.storage.alter_topic("debits", {"partitions": 2})
         teller.commit("teller", debits="wrong", debits_1="wrong")
         teller.commit("teller", audit="the import was wrong")
         teller.truncate("debits")
@@ -143,7 +143,7 @@ def test_a_commit_that_a_restored_topic_lacks_fills_no_later_hole(has_same_size,
 
 def test_a_sibling_partition_shows_that_a_lost_segment_had_other_records(logs, tmp_path):
     with run_teller(logs) as teller:
-        teller.storage.create_topic("debits", {"partitions": 2})
+        teller.storage.alter_topic("debits", {"partitions": 2})
         teller.commit("teller", debits="first", debits_1="first")
     copy(logs / "debits", tmp_path / "debits")
     with run_teller(logs) as teller:

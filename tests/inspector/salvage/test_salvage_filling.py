@@ -303,7 +303,7 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
 def test_a_topic_keeps_the_partitions_that_an_older_manifest_lacks(logs):
     manifest = (logs / layout.MANIFEST).read_bytes()
     with RunningBroker(logs) as broker, sync.Client(f"127.0.0.1:{broker.port}") as client:
-        client.create_topic("gps", 3)
+        client.alter_topic("gps", 3)
     (logs / layout.MANIFEST).write_bytes(manifest)
     assert {it.topic: it.definition.partitions for it in save(logs)[0].topics}["gps"] == 3
     expected = bootstrap.plan(str(logs)).expectations

@@ -173,16 +173,16 @@ def test_the_archive_can_go_back_into_service():
 def test_the_plan_names_what_is_given_up_and_changes_nothing():
     os.utime(f"backup/{LOG}", (0, 0))
     os.unlink(f"log/{LOCK}")
+    Path("broker.yaml").write_text("log_retention_hours: 168\n")
     before = files(".")
-    status, said = replace(*WHOLE[:-1])
+    status, said = replace(*WHOLE[:-1], "--config=broker.yaml")
     assert (status, files("."), os.path.exists("archive")) == (0, before, False)
     assert said.splitlines()[2:] == [
         "Readable records: 6 now, 3 afterwards. Topics: 2 now, 1 afterwards.",
         "  orders: 5 now, 3 afterwards",
         "  mails: 1 now, the topic will no longer exist",
         f"Any data that is not in {os.getcwd()}/backup will remain only in the archive.",
-        "RETENTION DELETES 1 record within 5 minutes of the start, with default settings "
-        "(see --config):",
+        "RETENTION DELETES 1 record within 5 minutes of the start, with this configuration:",
         "  orders: 1",
         "To keep the records, increase the broker's retention, or the topic's if it has its own.",
         "Nothing was changed. To do this, add --execute.",

@@ -29,6 +29,8 @@ TOPICS = {
     "carts": {"event_sourcing": True},
 }
 DAY = 86_400
+KEEPS_A_WEEK = Settings(LogSettings(log_retention_hours=168))
+WITH_A_WEEK = ("--config", "week.yaml")
 
 
 def send(storage, topic, count=1, partition=0):
@@ -45,6 +47,7 @@ def make_older(days, *folders):
 def shop(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "fsync", lambda _: None)
+    (tmp_path / "week.yaml").write_text("log_retention_hours: 168")
     with BlockingRuntime.start("shop") as runtime:
         for name, settings in TOPICS.items():
             runtime.storage.create_topic(name, {"partitions": 2, **settings})
@@ -63,14 +66,15 @@ def notes(capsys, *words):
 
 def test_the_verdict_names_the_topics_that_will_lose_records(shop, capsys):
     make_older(13, shop)
-    assert notes(capsys, shop) == {}
+    assert notes(capsys, shop, *WITH_A_WEEK) == {}
     make_older(17, shop)
-    assert notes(capsys, shop) == {
+    assert list(notes(capsys, shop)) == ["prices", "small"]
+    assert notes(capsys, shop, *WITH_A_WEEK) == {
         "orders": "Retention deletes its records at the first check after the start.",
         "prices": "From its first check, compaction may remove the older values of its keys.",
         "small": "Retention deletes its records at the first check after the start.",
     }
-    assert run(["verdict", "--strict", str(shop)]) == 0
+    assert run(["verdict", "--strict", str(shop), *WITH_A_WEEK]) == 0
     assert 'Topic "orders" has a segment that began 30 days ago' in capsys.readouterr().out
     for line, left in [("log_retention_hours: -1", 2), ("log_segment_roll_ms: 0", 0)]:
         (config := shop.parent / "broker.yaml").write_text(line)
@@ -85,7 +89,7 @@ def test_a_segment_that_was_written_today_can_be_overdue(shop, capsys):
     then = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 30 * DAY + 60))
     written = next(shop.glob("orders/partition_0*.log")).stat().st_mtime
     due = time.strftime("%Y-%m-%d %H:%M", time.gmtime(written + 7 * DAY))
-    found = notes(capsys, shop, "--as-of", then)
+    found = notes(capsys, shop, "--as-of", then, *WITH_A_WEEK)
     assert list(found) == ["prices", "small", "orders"]  # the most urgent first
     assert found["orders"] == f"Retention deletes its records from {due} UTC."
 
@@ -99,9 +103,9 @@ def test_the_advice_keeps_the_records(shop, capsys):
         both = ["--retention-hours=3650d", "--cleanup-policy=delete"]
         main(["topic", "alter", "prices", *both, address], standalone_mode=False)
     capsys.readouterr()
-    assert list(notes(capsys, shop)) == ["small"]
+    assert list(notes(capsys, shop, *WITH_A_WEEK)) == ["small"]
     for place, left in [(shop, 3), (unkept, 0)]:
-        with store(place, ManualMachine(), Settings()) as later:
+        with store(place, ManualMachine(), KEEPS_A_WEEK) as later:
             later.after(6 * MINUTE)
             assert len(list(later.storage.partition("orders", 0).records())) == left
             if left:
@@ -118,13 +122,14 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
     assert notes(capsys, shop)["__consumer_offsets"] == earlier
     assert run(["verdict", str(shop)]) == 0
     assert "build a database first" in " ".join(capsys.readouterr().out.split())
-    with store(shop, ManualMachine(), Settings()) as first:
+    with store(shop, ManualMachine(), KEEPS_A_WEEK) as first:
         first.after(2 * MINUTE)  # the segments are closed now
     assert earlier in caplog.text
     unkept = copy(shop, shop.parent / "unkept")
     alter, *settings, build = re.findall("`(.*?)`", caplog.text)
     delays = {name: int(value) for name, value in (it.split(": ") for it in settings)}
-    log = LogSettings(log_segment_roll_ms=60_000)  # spares the last commits for only a minute
+    # This roll time spares the last commits for only a minute.
+    log = LogSettings(log_segment_roll_ms=60_000, log_retention_hours=168)
     with store(shop, ManualMachine(), Settings(log=log, upkeep=UpkeepSettings(**delays))) as second:
         second.after(60 * MINUTE)
     assert run(shlex.split(build.replace("LOG_DIR", "shop"))[1:]) == 0

@@ -63,7 +63,8 @@ class Reader:
         root = _read_document(path)
         with error_context(path):
             entries = list(keys.find_entries(root.as_mapping("settings by name")))
-        if not entries and root.value != {}:
+        is_empty_on_purpose = root.value == {} or path == os.devnull
+        if not entries and not is_empty_on_purpose:
             # This is how a file looks while it is written, and after a failed template or mount.
             advice = "to run with the defaults, pass no file, or write {} into it"
             self.problems.append(Problem(f"{path}: the file has no settings; {advice}"))

@@ -337,7 +337,7 @@ def test_the_broker_goes_on_beside_a_command_that_waits(broker) -> None:
 def test_few_descriptors_cost_a_new_cut_and_a_killed_broker_leaves_nothing(
     tmp_path, monkeypatch, capsys, size
 ) -> None:
-    broker = BrokerProcess(tmp_path / "logs", log_index_size_bytes=100_000)
+    broker = BrokerProcess(tmp_path / "logs")
     limited = "import resource as r, sys; r.setrlimit(r.RLIMIT_NOFILE, (200, 200));"
     broker.program = ["-c", f"{limited} from cursus.cli.main import run; sys.exit(run())"]
     accidents, run = [], copy_files.Copier.run

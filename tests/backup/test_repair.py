@@ -157,6 +157,14 @@ def test_the_configuration_names_the_directory_and_the_series():
     assert_refused("To search your series too, first add: --from series", words)
 
 
+def test_a_mistake_in_the_configuration_stops_only_a_repair_that_uses_the_setting():
+    Path("cursus.yaml").write_text("log.dirs: log\ncolour: blue\n")
+    status, said = repair("--config cursus.yaml --from fresh")
+    assert (status, "did you mean log_dir?" in said) == (1, True)
+    status, said = repair("--config cursus.yaml --log-dir log --from fresh")
+    assert (status, "warning: a broker does not start" in said) == (0, True)
+
+
 # -- what stays missing ------------------------------------------------------------------
 
 

@@ -9,13 +9,14 @@ from typing import Any, Final
 from cursus.console.shell import quote
 from cursus.replay.startup_config import STARTUP_KEYS
 from cursus.settings.load import LoadedConfig, load_to_predict
-from cursus.settings.table import RETENTION_KEYS, SETTINGS, ConfigError
+from cursus.settings.table import EVERY_INTERFACE, RETENTION_KEYS, SETTINGS, ConfigError
 
 #: No check needs these settings, and the users have secret tokens.
 _OMITTED_KEYS: Final = ("sasl_users", "static_consumer_groups", "backup_series_dir")
 #: A mistake in one of these settings leaves a backup unchecked. Any other only gets a warning.
 _USED_KEYS: Final = (*STARTUP_KEYS, *RETENTION_KEYS)
-#: The image sets these with variables, and they change no verdict.
+_HOST_VARIABLE: Final = SETTINGS["host"].variable
+#: A container gets these as variables, and they change no verdict.
 _ACCESS_KEYS: Final = ("host", "monitoring_host", "enable_sasl")
 
 
@@ -68,6 +69,9 @@ class Request:
     def _load(self) -> LoadedConfig:
         variables = dict(self.environment)
         variables.pop(SETTINGS["log_dir"].variable, None)
+        # The image sets this, also for a repair shell that has none of the broker's logins.
+        if variables.get(_HOST_VARIABLE) in EVERY_INTERFACE:
+            del variables[_HOST_VARIABLE]
         return load_to_predict(self.config_file, variables, uses=_USED_KEYS)
 
 

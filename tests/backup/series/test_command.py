@@ -16,6 +16,7 @@ from support.warm_commands import warm_commands
 
 from cursus.backup.series import checks
 from cursus.backup.series.decisions import Outcome
+from cursus.backup.series.request import Request
 from cursus.backup.staging import Backup
 from cursus.cli.backup import backup
 
@@ -87,6 +88,29 @@ def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop
     assert "hush" not in output + "".join(it.read_text() for it in folder.iterdir() if it.is_file())
     status, page = execute(["sh", "-c", re.search("inspect-db verdict .*", output)[0]])
     assert (status, "inspect-db recover" in page) == (4, True), page
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mistake", "suffix"), [("colour: blue", ""), ("log_retention_days: 30", ".unchecked")]
+)
+def test_only_a_mistake_in_its_own_settings_leaves_a_backup_unchecked(
+    shop, tmp_path, mistake, suffix
+):
+    (config := tmp_path / "cursus.yaml").write_text(mistake)
+    words = ["cursus", "backup", "--log-dir", shop.log_dir, "--series", tmp_path / "backups"]
+    status, output = execute(words, CONFIG_PATH=str(config))
+    assert (status, "is not a setting" in output) == (int(bool(suffix)), True), output
+    assert [it.suffix for it in tmp_path.glob("backups/2*")] == [suffix]
+
+
+def test_a_run_in_the_image_needs_no_logins_and_can_pass_its_file_on(tmp_path):
+    (config := tmp_path / "cursus.yaml").write_text("log_dir: /data\nmax_topics: 5")
+    variables = {"BROKER_HOST": "0.0.0.0", "LOG_DIR": "/elsewhere"}
+    request = Request("/data", "/series", config_file=str(config), environment=variables)
+    assert (request.list_warnings(), request.has_complete_config_file()) == ((), True)
+    config.write_text("log_dir: /data\ncolour: blue")
+    assert not request.has_complete_config_file()
 
 
 def test_a_run_repeats_the_warnings_about_the_configuration(tmp_path):

@@ -3,10 +3,10 @@
 import re
 
 import pytest
+from replay.test_epochs_and_revisions import visit
 
 from cursus.formats.consumer_offsets.records import ConsumerRecord, OffsetItem, TopicSnapshot
 from cursus.replay.checks.consumer_groups import ConsumerReplay
-from replay.test_epochs_and_revisions import visit
 
 #: A story has the records that are on disk, each with its epoch first. ``1:p2`` registers the group
 #: with 2 partitions, ``1:r3=30`` commits offset 30 as revision 3, ``2:p4r3=30`` is a registration

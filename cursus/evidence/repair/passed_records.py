@@ -34,7 +34,8 @@ def find_passed_records(repair: Repair) -> list[PassedRange]:
                 continue
             if item.copy not in groups_by_copy:
                 groups_by_copy[item.copy] = _read_groups(item.copy)
-            first, in_copy = item.first, groups_by_copy[item.copy]
+            start = repair.plan.consumers.lives.find_start(name, group.epoch, topic, partition)
+            first, in_copy = max(item.first, start), groups_by_copy[item.copy]
             if is_same_life(in_copy, repair.plan.consumers, name):
                 first = max(first, in_copy.groups[name].offsets.get(topic, {}).get(partition, 0))
             if first <= last:

@@ -135,6 +135,13 @@ class GroupLives:
         first = self.find_first_epoch(group, epoch)
         return sorted(it for it in self._sources.get(group, ()) if first <= it <= epoch)
 
+    def find_start(self, group: str, epoch: int, topic: str, partition: int) -> int:
+        """Return the offset at which a group was registered to start its life, or else 0."""
+        first = self.find_first_epoch(group, epoch)
+        epochs = (it for it in self._list_epochs(group) if first <= it.number <= epoch)
+        positions = (it.first[topic] for it in epochs if topic in it.first)
+        return next((it.offsets.get(partition, 0) for it in positions if not it.revision), 0)
+
     def link_to_latest(self, group: str, earlier: Epoch) -> Link:
         """Relate the latest epoch of a group to an ``earlier`` one, such as that in a backup."""
         epochs = self._list_epochs(group)

@@ -58,7 +58,7 @@ class EarlierReads:
             if gap not in self._last_commits:  # a compacted log has many parts in one gap
                 self._last_commits[gap] = max(self._list_commits_below(*gap), default=0)
             offsets.append(self._last_commits[gap])
-        return max([part.first, *offsets])
+        return max([part.first, self._find_start(group, key), *offsets])
 
     def find_first_unread_under_retention(
         self, comparison: Comparison, group: str, key: PartitionKey
@@ -69,7 +69,8 @@ class EarlierReads:
         to the base of a segment, so it has read up to any commit before the next base.
         """
         log = comparison.backup.plan.partitions[key].log
-        first = max(log.log_start, self._get_offset_in_backup(comparison, group, key))
+        in_backup = self._get_offset_in_backup(comparison, group, key)
+        first = max(log.log_start, self._find_start(group, key), in_backup)
         bases = (scan.segment.base for scan in log.segments)
         next_base = min((base for base in bases if base > first), default=log.log_end)
         return max([first, *self._list_commits_below(group, key, next_base)])
@@ -94,6 +95,11 @@ class EarlierReads:
             gaps = backup.read_log(key).gaps
             self._without_gaps[backup.name, key] = not any(gap.is_loss for gap in gaps)
         return self._without_gaps[backup.name, key] and comparison.find_relation(key[0]) == "same"
+
+    def _find_start(self, group: str, key: PartitionKey) -> int:
+        """A group has not missed the records before the offset at which it was meant to start."""
+        consumers = self._plan.consumers
+        return consumers.lives.find_start(group, consumers.epochs.get(group, 0), *key)
 
     def _get_offset_in_backup(self, comparison: Comparison, group: str, key: PartitionKey) -> int:
         ours, theirs = self._plan.consumers, comparison.backup.plan.consumers

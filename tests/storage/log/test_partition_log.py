@@ -748,7 +748,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_full_disk_keeps_acknowledged_records_and_retention_frees_it(small_disk: Path) -> None:
-    settings = log_settings(log_segment_bytes=40_000)
+    no_minimum = {"min_free_bytes": 0, "min_free_percent": 0}
+    settings = log_settings(log_segment_bytes=40_000, **no_minimum)
     store = open_log(small_disk, settings)
     acknowledged, failed = appended_until(store, Record(payload=bytes(5000)), WriteFailedError)
     assert isinstance(failed.__cause__, OSError)
@@ -758,7 +759,7 @@ def test_full_disk_keeps_acknowledged_records_and_retention_frees_it(small_disk:
     with pytest.raises(WriteFailedError):  # nothing is done with files of unknown contents
         store.apply_retention()
     store.close()
-    freed = log_settings(log_segment_bytes=40_000, log_retention_bytes=80_000)
+    freed = log_settings(log_segment_bytes=40_000, log_retention_bytes=80_000, **no_minimum)
     with open_log(small_disk, freed) as store:
         assert store.leo == acknowledged
         assert store.apply_retention().removed

@@ -386,7 +386,7 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
     is_event_sourced = any(it and it.event_sourcing for it in definitions)
     if is_event_sourced and item.kind == "more_records":
         yield (
-            "An aggregate ignores a saved event whose version a newer event has taken, so let the "
+            "The broker refuses a saved event whose version a newer event has taken, so let the "
             "application append it as a new event."
         )
     elif is_event_sourced and item.kind in _KINDS_SENT_BY_HAND:

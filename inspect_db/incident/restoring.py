@@ -39,6 +39,10 @@ KINDS: Final = frozenset({_IS_BACKUP, _SERIES_HAS_BACKUPS})
 _MOUNT: Final = "If its volume is just not mounted, mount it."
 
 
+class _LiveCopyNotice(Offer, frozen=True):
+    """The notice on a live copy. The class tells it apart, so that the JSON gets no field."""
+
+
 def add_notice(
     judgement: Judgement,
     location: Location,
@@ -57,6 +61,13 @@ def add_notice(
     if notice is None:
         return judgement
     return replace(judgement, assessment=assessment, offers=(notice, *judgement.offers))
+
+
+def adapt_opening(lines: Iterable[str], offers: Iterable[Offer]) -> Iterable[str]:
+    """Keep the headline of a live copy from saying that a broker starts on the copy itself."""
+    if not any(isinstance(item, _LiveCopyNotice) for item in offers):
+        return lines
+    return (it.replace("on this directory", "on a restore of this live copy") for it in lines)
 
 
 def format_notices(offers: Iterable[Offer]) -> Iterator[str]:
@@ -153,7 +164,8 @@ def _describe_backup(
             "If you have none, copy this one to the broker's empty log directory, and follow the "
             "verdict there, because recovery steps can change the files.",
         )
-    return Offer(_IS_BACKUP, " ".join(sentences), command=None)
+    notice_type = _LiveCopyNotice if is_live_copy else Offer
+    return notice_type(_IS_BACKUP, " ".join(sentences), command=None)
 
 
 def _explain_restore(location: Location, log_dir: str, config: str | None) -> Iterator[str]:

@@ -436,7 +436,7 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     *opening, about_check = verdict_text.format_opening(
         judgement, may_lack_data=judgement.data_may_be_missing, is_brief=is_brief
     )
-    yield from opening
+    yield from restoring.adapt_opening(opening, judgement.offers)
     if checked := judgement.checked_records:
         total = checked + (judgement.unchecked_records or 0)
         has_unreadable = any(it.lost or it.code == "file_unreadable" for it in judgement.findings)

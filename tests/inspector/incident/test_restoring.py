@@ -76,6 +76,7 @@ def test_a_live_copy_is_named_with_its_lasting_path(site, show):
     site.send("first", ["a"])
     make_live_copy(site, "live")
     _, text = show("live/current/backup --config cursus.json")
+    assert "STARTS CLEAN: a broker starts on a restore of this live copy." in text
     assert "This is a live copy, so a broker refuses to start on it" in text
     assert "--log-dir logs --with live/current/backup --archive ARCHIVE --config cursus.j" in text
     assert not re.search("crashed|systemctl|If you have copied", text)

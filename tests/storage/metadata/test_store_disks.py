@@ -131,7 +131,9 @@ def test_topics_on_a_full_disk(disk: Disk) -> None:
 
 
 def test_commits_on_a_full_disk(disk: Disk) -> None:
-    settings = Settings(log=LogSettings(log_index_size_bytes=4096))
+    settings = Settings(
+        log=LogSettings(log_index_size_bytes=4096, min_free_bytes=0, min_free_percent=0)
+    )
     runtime = BlockingRuntime.start(str(disk.place), settings)
     storage = runtime.storage
     assert storage is not None

@@ -167,14 +167,13 @@ def test_no_hint_names_what_the_command_lacks(cursus, typed):
     assert not re.search("Use|Pass|Put", cursus(*typed.split()).err)
 
 
-@pytest.mark.parametrize(
-    ("setting", "stored"), [("retention_hours", 876_000), ("retention_bytes", 10**15)]
-)
-def test_a_retention_of_minus_one_gets_a_value_that_works(orders, cursus, setting, stored):
-    result = cursus("topic", "create", "kept", f"--{setting.replace('_', '-')}", "-1")
-    advice = result.err.partition("such as ")[2].split()
+@pytest.mark.parametrize("setting", ["retention_hours", "retention_bytes"])
+def test_a_retention_of_minus_one_gets_a_value_that_works(orders, cursus, setting):
+    words = "topic", "create", "kept", f"--{setting.replace('_', '-')}"
+    result = cursus(*words, "-1")
     assert result.status == 1
-    assert cursus("topic", "create", "kept", *advice, "--json").json[setting] == stored
+    assert f"pass 0, and leave the broker's log_{setting} unset" in result.err
+    assert cursus(*words, "0", "--json").json[setting] == 0
 
 
 def test_the_hint_for_keys_splits_lines_as_kafka_does(orders, cursus):
@@ -211,10 +210,10 @@ def test_a_byte_order_mark_in_a_key_gets_a_warning(orders, cursus, encoding):
     assert "byte order mark" not in cursus(*words, stdin=text.encode()).err
 
 
-def test_an_ignored_setting_of_the_offsets_topic_gets_a_warning(orders, cursus):
+def test_another_policy_for_the_offsets_topic_is_refused(orders, cursus):
     words = "topic", "alter", "__consumer_offsets", "--cleanup-policy"
-    ignored, same = cursus(*words, "delete"), cursus(*words, "compact")
-    assert (ignored.status, "ignores cleanup_policy" in ignored.err, same.err) == (0, True, "")
+    other, same = cursus(*words, "delete"), cursus(*words, "compact")
+    assert (other.status, "fixed policy" in other.err, same.err) == (1, True, "")
 
 
 def test_words_in_the_wrong_place_get_a_hint(cursus):

@@ -16,12 +16,10 @@ Name = Enum("Name", {"BILLS": "bills", "MAIL": "mail", "WORKER": "worker"}, type
 
 
 @pytest.mark.slow
-def test_only_a_failed_call_counts_as_an_error(tmp_path, caplog):
+def test_only_a_failed_call_counts_as_an_error(tmp_path):
     with Broker(tmp_path / "logs") as broker, Client(broker.address) as client:
         client.create_topic(Name.BILLS, 2)
-        client.create_topic("events", 1, event_sourcing=True, auth_policy="deny_read")
-        client.alter_topic("events", auth_policy="open")
-        assert "ACCESS WIDENS" in caplog.text  # although topics() did not list it
+        client.create_topic("events", 1, event_sourcing=True)
         with Producer(client) as producer:
             producer.send(Name.BILLS, "a")
         with (

@@ -117,7 +117,7 @@ def test_memory_addresses_are_sent_with_one_warning(client, caplog, value):
         (lambda client: Consumer(client, "bills", group="g" * 1025).start(), True),
         (lambda client: client.create_topic("__topic_metadata.json"), True),
         (lambda client: client.create_topic("wide", 1025), True),
-        (lambda client: client.create_topic("bills", event_sourcing=True), False),
+        (lambda client: client.alter_topic("__consumer_offsets", 1), False),
     ],
 )
 def test_a_bad_name_or_size_is_invalid(client, call, is_invalid):

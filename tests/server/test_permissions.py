@@ -79,7 +79,7 @@ TASKS: dict[str, list[Way]] = {
     "List or describe topics": ["topic list", "topic describe NAME"],
     "Create, change or delete a topic with `Client`": [
         lambda client, topic: client.create_topic(f"new-{topic}"),
-        lambda client, topic: client.create_topic(topic, partitions=2),
+        lambda client, topic: client.alter_topic(topic, partitions=2),
         Client.delete_topic,
     ],
     "`cursus topic create` or `cursus topic alter`": [

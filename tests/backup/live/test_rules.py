@@ -256,7 +256,7 @@ def test_the_copy_follows_retention_with_a_wrong_clock(shop):
     shop.stop()
     for log in shop.list_logs("orders"):
         os.utime(log, (0, time.time() - 1e8))
-    shop.start(**RETAINING)
+    shop.start(log_retention_hours=168, **RETAINING)
     wait_for(lambda: len(shop.list_logs("orders")) == 1)
     shop.copy.update()
     assert len(list(shop.backup.glob("orders/*.log"))) == 1

@@ -89,10 +89,11 @@ def test_the_projection_continues_and_can_be_rebuilt(tmp_path, monkeypatch) -> N
         assert printed_by(aggregate) == booked
         assert printed_by(projection) == balances
         with sync.Client(address) as client, sync.Producer(client) as producer:
-            store, other = sync.EventStore(client, "accounts"), json.dumps({"cents": 9000})
-            store.append("bob", json.dumps({"cents": 5}), version=2, metadata="trace 7")
+            store, event = sync.EventStore(client, "accounts"), json.dumps({"cents": 5})
+            store.append("bob", event, version=2, metadata="trace 7")
             producer.send("accounts", "no version", key="bob")
-            producer.send("accounts", other, key="bob", extras=Extras(aggregate_version=2))
+            retry = Extras(aggregate_version=2, metadata=b"trace 7")
+            producer.send("accounts", event, key="bob", extras=retry)
             assert [event.metadata for event in store.read("bob").events] == [b"", b"trace 7"]
         expected = "[('alice', 20, 13), ('bob', 75, 2)]\n"
         assert printed_by(projection) == expected

@@ -4,6 +4,7 @@ import pytest
 from support.unchecked_events import append_unchecked, events
 
 from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.storage.errors import StoreError
 
 #: Of three partitions, the hash of the key "a" selects 1.
@@ -68,7 +69,9 @@ def test_a_partition_with_a_gap_takes_no_events_and_keeps_its_aggregates(tmp_pat
         assert runtime.storage.publish("carts", 1, events("c1x")) == range(1)
 
 
-def test_a_log_takes_no_event(tmp_path):
+def test_neither_a_log_nor_a_transaction_takes_an_event(tmp_path):
+    staged = StagedRecord("carts", 0, Message(key="a", aggregate_version=1, payload="x"))
+    transaction = {"id": "t", "state": "committing", "messages": [staged]}
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         storage.create_topic("carts", CARTS)
@@ -77,6 +80,8 @@ def test_a_log_takes_no_event(tmp_path):
             (log.append, *events("a1x")),
             (log.append_batch, events("a1x")),
             (log.enqueue, events("a1x")),
+            (storage.require_possible_commit, transaction),
+            (storage.journal_append, transaction),
         ):
             assert refusal(write, argument).code == "event_not_checked"
         assert log.append(*events("a0x")) == 0

@@ -1,6 +1,6 @@
 """Simulate a year of a small shop for ``test_year.py``, on real files with a virtual clock.
 
-The broker has its default settings.
+The broker has a retention of a week, and otherwise its default settings.
 
 The broker's own timers do all maintenance. These invariants must hold on every day:
 
@@ -50,6 +50,7 @@ TOPICS = {
     "prices": {"partitions": 1, "cleanup_policy": "compact"},
     "carts": {"partitions": 1, "event_sourcing": True},
 }
+SETTINGS = Settings.from_settings({"log_retention_hours": 168})
 RETENTION = {("orders", 0): 7 * DAY, ("bills", 0): 7 * DAY, ("clicks", 0): DAY, ("clicks", 1): DAY}
 
 
@@ -129,7 +130,7 @@ class Year:
 
     def _start(self) -> None:
         self.world.stamp()
-        self.broker = self._broker_scope.enter_context(store(self.logs, self.world, Settings()))
+        self.broker = self._broker_scope.enter_context(store(self.logs, self.world, SETTINGS))
         self.storage = self.broker.storage
 
     def _wait_for(self, day: int) -> None:

@@ -158,6 +158,9 @@ class GroupSteps:
         group = state.name
         self._topics.refuse_if_marked(state.topic)
         self._groups.refuse_if_marked(group)
+        if (warning := self._manifest.durability_warning) is not None:
+            # A power cut could take the partitions from the topic, and leave them with the group.
+            raise StoreError("registration_write_failed", warning, group=group)
         refusal = _update_in_progress_error(group)
         self._groups.mark(group, state.topic, refusal)
         self.growing[group] = asyncio.Event()

@@ -393,19 +393,7 @@ class Groups:
 
         Source: docs/spec/consumer-metadata.md, section 7.7.
         """
-        live_group = self._groups.get(group)
-        if (
-            live_group is None
-            or registration_epoch == 0
-            or registration_epoch != live_group.state.epoch
-        ):
-            raise StoreError(
-                "group_incarnation_mismatch",
-                f"prepared transaction group incarnation mismatch group={group} "
-                f"epoch={registration_epoch}",
-                group=group,
-                epoch=registration_epoch,
-            )
+        live_group = self.require_epoch(group, registration_epoch)
         current = live_group.offsets(topic)
         new_offsets = [
             (partition, max(offset, current.get(partition, 0)))
@@ -415,6 +403,18 @@ class Groups:
         # The commit is already decided, so it may use the disk space that is normally kept free.
         with self.offsets_log(group, topic).using_reserve():
             return self._add_snapshot(live_group, topic, by_partition)
+
+    def require_epoch(self, group: str, epoch: int) -> LiveGroup:
+        """Return a group for which offsets were staged, unless it is gone or has another epoch."""
+        live_group = self._groups.get(group)
+        if live_group is None or epoch == 0 or epoch != live_group.state.epoch:
+            raise StoreError(
+                "group_incarnation_mismatch",
+                f"prepared transaction group incarnation mismatch group={group} epoch={epoch}",
+                group=group,
+                epoch=epoch,
+            )
+        return live_group
 
     def _add_snapshot(self, group: LiveGroup, topic: str, offsets: dict[int, int]) -> Accepted:
         """Merge ``offsets`` into the last offsets, and add a snapshot if that changes them."""

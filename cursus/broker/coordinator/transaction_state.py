@@ -206,13 +206,18 @@ class Transactions:
 
         Returns the new end of the journal. The state is durable when the journal is durable up to
         this end. Raises an error if the state refers to a topic or group that is being deleted or
-        truncated.
+        truncated, or if it decides a commit for another epoch of a group.
         """
         transaction = self._build_transaction(values)
         for topic in transaction.topics():
             self._topics.refuse_if_marked(topic)
         for group in {item.group for item in transaction.offsets}:
             self._groups.refuse_if_marked(group)
+        if transaction.state == "committing":
+            # The group may have grown since the caller read its epoch. No startup could then
+            # complete the commit.
+            for group, _topic, epoch in staged_offsets(transaction):
+                self._groups.require_epoch(group, epoch)
         return self.journal.add(transaction)
 
     async def finish(self, transactional_id: str) -> Transaction:

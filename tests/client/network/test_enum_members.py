@@ -33,12 +33,14 @@ def read_values(client, topic, **options):
 
 
 def test_events_are_stored_with_the_values(client, caplog):
-    created = client.create_topic(Name.TOPIC, 1, event_sourcing=True, read_acl=[Name.KEY])
+    lists = {"read_acl": [Name.KEY], "write_acl": [Name.KEY]}
+    created = client.create_topic(Name.TOPIC, 1, event_sourcing=True, **lists)
     assert (created.topic, created.read_acl) == ("orders", ("alice",))
+    client.alter_topic(Name.TOPIC, auth_policy="open")
     EventStore(client, Name.TOPIC).append(Name.KEY, Name.ID, version=1, event_type=Name.TYPE)
     (event,) = EventStore(client, "orders").read("alice").events
     assert (event.event_type, event.value) == ("Opened", b"billing")
-    assert all("ignores its read_acl" in text for text in caplog.messages)
+    assert not caplog.messages
 
 
 def test_a_type_that_the_protocol_cannot_carry_is_refused(client):

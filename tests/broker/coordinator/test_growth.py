@@ -5,6 +5,7 @@ from contextlib import closing
 from unittest.mock import patch
 
 import pytest
+from campaigns.crash.workloads import state_of
 from support.group_storage import Storage
 from support.store_help import OperationRecorder, plan_of
 
@@ -13,6 +14,7 @@ from cursus.broker.coordinator.transaction_coordinator import Owner
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.upkeep import Upkeep
 from cursus.catalogue.findings import FormatError
+from cursus.formats.metadata.journal import StagedOffset
 from cursus.storage.errors import StoreError, WriteRefusedError
 
 
@@ -135,6 +137,15 @@ def test_an_open_transaction_of_the_old_epoch_can_only_abort(storage, restarts):
     assert describe(storage) == (2, 4, {0: 5}, 2)
 
 
+def test_a_program_cannot_decide_a_commit_with_the_epoch_from_before_a_growth(storage):
+    offset = StagedOffset("t", "g", "member", 1, partition=0, offset=9, registration_epoch=1)
+    grow(storage)
+    with pytest.raises(StoreError, match="incarnation mismatch group=g epoch=1"):
+        storage.storage.journal_append(state_of("pay", "committing", 0, 1, offsets=[offset]))
+    storage.restart()
+    assert "pay" not in storage.storage.transactions
+
+
 def test_a_refused_growth_is_logged_once_and_repeated(storage, caplog):
     inner = storage.storage.inner
     upkeep = Upkeep(inner, UpkeepSettings(), loop=None)
@@ -148,6 +159,22 @@ def test_a_refused_growth_is_logged_once_and_repeated(storage, caplog):
     assert describe(storage) == (1, 2, {0: 5, 1: 1}, 3)
     storage.run(upkeep.retry_growths())
     assert describe(storage) == (2, 4, {0: 5, 1: 1}, 3)
+
+
+def test_a_group_waits_until_the_growth_of_its_topic_is_durable(storage, recorder):
+    manifest = storage.storage.inner.lifecycle.manifest
+    rename = manifest._files.rename
+
+    def rename_and_fail_the_sync(*paths):
+        rename(*paths)
+        recorder.fail_at = len(recorder.operations)
+
+    with patch.object(manifest._files, "rename", rename_and_fail_the_sync):
+        grow(storage)
+    assert manifest.durability_warning is not None
+    assert describe(storage) == (1, 2, {0: 5}, 2)
+    grow(storage, partitions=5)
+    assert describe(storage) == (2, 5, {0: 5}, 2)
 
 
 def test_a_growth_of_unknown_outcome_stops_the_commits(storage, recorder, tmp_path):

@@ -152,10 +152,20 @@ def prepared(place: Path, tape: OperationRecorder | None = None) -> Storage:
     return storage
 
 
+def append_unchecked(storage: Storage, state: Transaction) -> None:
+    """Write a state to the journal, even one that the engine would refuse for its group's epoch."""
+
+    async def append() -> None:
+        journal = storage.storage.inner.transactions.journal
+        await journal.until_durable(journal.add(state))
+
+    storage.run(append())
+
+
 def directory_with(place: Path, state: Transaction) -> Path:
     """The journal as the commit was decided, and nothing of it carried out."""
     storage = prepared(place)
-    storage.storage.journal_append(asdict(state))
+    append_unchecked(storage, state)
     storage.close()
     return place
 
@@ -297,7 +307,7 @@ def test_plan_and_start_refuse_the_same_commits(
     running = tmp_path / "running"
     running.mkdir()
     with closing(prepared(running)) as storage:
-        storage.storage.journal_append(asdict(state))
+        append_unchecked(storage, state)
         with pytest.raises((StoreError, FormatError)) as error:
             storage.storage.finish_transaction("tx")
         assert error.value.code == code

@@ -51,6 +51,7 @@ from campaigns.crash.operations import (
     Truncate,
     Unregister,
     forget_groups,
+    list_small_groups,
 )
 from campaigns.crash.recording import (
     NOON,
@@ -243,6 +244,10 @@ def _acknowledged(
         and storage.inner.lifecycle.manifest.durability_warning is not None
     ):
         return stages[:2][-1:]  # its groups wait until it is durable
+    if isinstance(operation, Create):
+        # The topic has grown, and so has each group whose failure the engine does not report.
+        failed = storage.inner.lifecycle.group_steps.failed_growths.keys()
+        return [w for w in stages[1:] if failed >= {*list_small_groups(w, operation.name)}]
     if isinstance(operation, Register):
         # The registration holds, whatever the growth behind it did.
         count = storage.topics[INTERNAL_TOPIC].partitions

@@ -33,6 +33,7 @@ from cursus.storage.disk.write_queue import LogQueue
 from cursus.storage.log import compaction, retention
 from cursus.storage.log.partition_log import PartitionLog
 from cursus.storage.metadata.aggregate_store import AggregateFiles
+from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore
 from cursus.storage.metadata.topic_directories import TopicDirectories
 
@@ -300,6 +301,13 @@ def _is_root(path: str) -> bool:
     return path == ROOT
 
 
+_BUILD_GROWTH = Groups.build_growth
+
+
+async def build_growth_without_offsets(groups: Groups, group: str, partition_count: int) -> Any:
+    return replace(await _BUILD_GROWTH(groups, group, partition_count), initial_offsets=())
+
+
 MUTANTS: Final = {
     "log-not-synced": Mutant(
         "the engine acknowledges an append without an fsync of the log",
@@ -479,6 +487,18 @@ MUTANTS: Final = {
         patched=lambda: patch(
             "cursus.storage.log.checksum_file.encode", lambda *it: encode(*it[:3], it[3] + 1)
         ),
+    ),
+    "growth-drops-offsets": Mutant(
+        "a group that grows leaves its offsets in the old epoch",
+        "growing-groups",
+        DATA_INVARIANTS,
+        patched=lambda: patch.object(Groups, "build_growth", build_growth_without_offsets),
+    ),
+    "growth-overtakes-commit": Mutant(
+        "a group grows while a commit for its old epoch is decided",
+        "growing-groups",
+        DATA_INVARIANTS | invariants("starts"),
+        patched=lambda: patch.object(Journal, "find_committing_ids", lambda *_: []),
     ),
     "tail-not-cut": Mutant(
         "the engine does not remove a torn tail at startup",

@@ -13,6 +13,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import combinations
 from typing import Any, ClassVar
 
 from msgspec import structs
@@ -25,6 +26,8 @@ from cursus.layout import INTERNAL_TOPIC
 UNDECLARED = "undeclared_persisted_topic"
 OUT_OF_RANGE = "declared_topic_partition_out_of_range"
 NO_MANIFEST = "manifest_missing_with_persisted_topics"
+#: The group for which the transactions of the workloads commit offsets.
+TRANSACTIONAL_GROUP = "g"
 
 Stages = Iterator[World]
 
@@ -49,7 +52,7 @@ class Operation(ABC):
 
 @dataclass(frozen=True)
 class Create(Operation):
-    """Create a topic, or add partitions to it."""
+    """Create a topic, or add partitions to it and then to its groups."""
 
     name: str
     given: dict[str, Any]
@@ -75,7 +78,36 @@ class Create(Operation):
             world.topics[self.name] = replace(old, partitions=count, revision=old.revision + 1)
         for partition in range(count):
             _open(world, self.name, partition)
-        yield world
+        yield from _grow_groups(world, self.name)
+
+
+def list_small_groups(world: World, topic: str) -> list[str]:
+    """Return the groups that have fewer partitions than their topic."""
+    count = world.topics[topic].partitions
+    groups = world.groups.items()
+    return [name for name, it in groups if it.topic == topic and it.partition_count < count]
+
+
+def _grow_groups(world: World, topic: str) -> Stages:
+    """docs/spec/consumer-metadata.md, section 7.1: the groups grow in any order.
+
+    The decided commits of the workloads have an offset for ``TRANSACTIONAL_GROUP``, so that group
+    grows only after them.
+    """
+    small, progress = list_small_groups(world, topic), [world.copy()]
+    if TRANSACTIONAL_GROUP in small:
+        for name in sorted(world.due, key=str.encode):
+            progress += [stage.copy() for stage in FinishTransaction(name).after(world)]
+    for stage in progress:
+        ready = [name for name in small if name != TRANSACTIONAL_GROUP or not stage.due]
+        for size in range(len(ready) + 1):
+            for names in combinations(ready, size):
+                grown = stage.copy()
+                for name in names:
+                    group = grown.groups[name]
+                    group.partition_count = grown.topics[topic].partitions
+                    grown.epochs[name] = group.epoch = group.epoch + 1
+                yield grown
 
 
 def _open(world: World, topic: str, partition: int) -> None:

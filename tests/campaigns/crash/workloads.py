@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from campaigns.crash.operations import (
+    TRANSACTIONAL_GROUP,
     AppendBehindQueue,
     AppendEvents,
     Checkpoint,
@@ -283,7 +284,7 @@ def _marker(name: str, partition: int, epoch: int) -> Record:
     )
 
 
-def _commit(name: str, epoch: int, revision: int) -> list[Operation]:
+def _commit(name: str, epoch: int, revision: int, group_epoch: int = 1) -> list[Operation]:
     """Two records in two partitions and an offset, staged, decided and carried out."""
     producer = f"txn-{name}"
     messages = [
@@ -303,12 +304,12 @@ def _commit(name: str, epoch: int, revision: int) -> list[Operation]:
     ]
     offset = tj.StagedOffset(
         topic="orders",
-        group="g",
+        group=TRANSACTIONAL_GROUP,
         member="m",
         generation=1,
         partition=0,
         offset=10 * epoch + 2,
-        registration_epoch=1,
+        registration_epoch=group_epoch,
     )
 
     def put(partition: int, marker: bool) -> Callable[[World], None]:
@@ -335,7 +336,7 @@ def _commit(name: str, epoch: int, revision: int) -> list[Operation]:
         )
 
     def offsets(world: World) -> None:
-        group = world.groups["g"]
+        group = world.groups[TRANSACTIONAL_GROUP]
         held = group.offsets.setdefault("orders", {})
         if held.get(0, 0) < 10 * epoch + 2:
             held[0] = 10 * epoch + 2
@@ -382,6 +383,33 @@ def decided_and_deleted() -> Workload:
         "decided-and-deleted",
         (*_begun("pay", 0, 1), decision, finish, Delete("orders"), ORDERS),
         before=(ORDERS, Register("g", "orders", 2)),
+    )
+
+
+def growing_groups() -> Workload:
+    """Two groups grow twice with their topic: past a decided commit, and past an open one."""
+    *_, decision, _finish = _commit("pay", 0, 1)
+    *_, staging, _decision, _finish = _commit("too-late", 0, 1, group_epoch=2)
+    return Workload(
+        "growing-groups",
+        (
+            decision,
+            Create("orders", {"partitions": 3}),
+            Commit("g", "orders", {2: 1}),
+            staging,
+            Create("orders", {"partitions": 4}),
+            Journal(state_of("too-late", "aborted", 0, 4)),
+            *_commit("in-time", 1, 1, group_epoch=3)[-2:],
+            Commit("h", "orders", {3: 1}),
+            *(Compact(INTERNAL_TOPIC, partition) for partition in range(4)),
+        ),
+        before=(
+            ORDERS,
+            Register("g", "orders", 2),
+            Register("h", "orders", 2),
+            Commit("g", "orders", {1: 4}),
+            Commit("h", "orders", {0: 2, 1: 3}),
+        ),
     )
 
 
@@ -604,5 +632,6 @@ WORKLOADS: Final = {
         snapshot_rewrites,
         blocks,
         reused_offsets,
+        growing_groups,
     )
 }

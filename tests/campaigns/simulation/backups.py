@@ -116,7 +116,7 @@ class Backups(Bank):
             if what != "deleted":
                 accepted = storage.publish(name, 0, [Record(payload=b"guest")])
                 await accepted.log.until_durable(accepted.offsets.stop)
-                group = f"{name}-{self.shapes[-1][name][0]}"  # a group cannot grow
+                group = f"{name}-readers"
                 await lifecycle.register_group(group, name)
                 storage.commit_offsets(group, name, {0: accepted.offsets.stop})
             await self._pause(0.01)

@@ -5,7 +5,8 @@ The bank (``bank_clients.py``) tests transactions and event streams. ``campaign.
 
 Connections break at any byte, so requests and answers get lost. The broker is killed, its disk
 fails, and the power goes at any operation of the disk, also during a start. The applications live
-on. After every start, an audit runs before the applications can connect again. At the end, SQL on
+on. In the odd seeds, the topic of the orders grows four times, and its group with it.
+After every start, an audit runs before the applications can connect again. At the end, SQL on
 the built database must reach the same results.
 """
 
@@ -22,8 +23,9 @@ from functools import lru_cache
 from pathlib import Path
 from unittest.mock import patch
 
-from campaigns.crash.harness import write_tree
+from campaigns.crash.harness import _without_undeclared_partitions, write_tree
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
+from campaigns.crash.operations import OUT_OF_RANGE
 from campaigns.crash.tails import list_changed_records, list_refused_tails
 from campaigns.simulation.applications import ClientEndpoint
 from campaigns.simulation.bank_audit import (
@@ -144,6 +146,11 @@ class Machine:
                 self.install(tree)
             executor, found = self._new_life(), self.host.disk.tree()
             runtime = await Runtime.start(ROOT, self.settings, self.host.machine(), door=executor)
+            if runtime.diagnostics is not None and runtime.diagnostics.code == OUT_OF_RANGE:
+                self.count("empty logs of an interrupted growth removed")
+                self.install(found := _without_undeclared_partitions(found))
+                machine = self.host.machine()
+                runtime = await Runtime.start(ROOT, self.settings, machine, door=executor)
             changed = list_changed_records(runtime.plan)
             check_invariant("starts", not changed, f"a false alarm: {changed}")
             if runtime.storage is not None:
@@ -157,6 +164,7 @@ class Machine:
         check_nothing_is_missing(runtime.plan, found)
         host, self.storage = self.host, runtime.storage
         self._server = Server(Services(CONFIG, runtime.storage, host.loop, executor, host.rng))
+        await self.storage.lifecycle.grow_groups(self.storage.groups.states)  # as the server does
 
     def _new_life(self) -> Callable[[Job, DoneCallback], None]:
         incarnation = self._incarnation = object()
@@ -260,6 +268,8 @@ class Bank:
         customers = [staff.customer(f"customer-{rng.randrange(4)}", 4) for _ in range(3)]
         if rng.random() < 0.25:  # a time-out needs a broker that lives for a second
             customers.append(staff.sleeper())
+        if self.report.seed % 2:
+            customers.append(staff.manager(most=6))
         work = asyncio.gather(*customers, *(staff.writer(6) for _ in range(3)))
         await self._until(work, *endless, reader, accidents)
         staff.calm = self._calm = True

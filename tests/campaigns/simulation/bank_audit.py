@@ -7,6 +7,7 @@ The bank simulation and the tests with real processes check these invariants:
 *whole*      the orders of a transaction are all there or all missing
 *sum*        the sum of the ledger is 0
 *offsets*    the ledger has exactly the transfers of the orders below the committed offsets
+*grown*      the group of the tellers has all partitions of the orders
 *history*    an aggregate has the versions 1 to n, and each event follows the one its writer read
 *sql*        the database has the same balances, offsets and histories
 """
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import inspect_db
-from campaigns.simulation.bank_clients import AGGREGATES, GROUP, PARTITIONS
+from campaigns.simulation.bank_clients import AGGREGATES, GROUP
 from campaigns.simulation.ledger import check_invariant
 from cursus.client import Client, Consumer, EventStore, Record
 
@@ -55,6 +56,7 @@ class CommittedData:
     #: Key, version and value of each event, sorted by key and offset.
     events: list[tuple[str, int, str]]
     snapshots: dict[str, tuple[int, str]]
+    group_partitions: int = 0
 
     @property
     def pending(self) -> list[Record]:
@@ -77,7 +79,8 @@ async def read_committed_data(client: Client) -> CommittedData:
     for topic, records in (("orders", found.orders), ("ledger", found.entries)):
         async with Consumer(client, topic, until="end") as consumer:
             records += [record async for record in consumer]
-    for partition in range(PARTITIONS["orders"]):
+    found.group_partitions = (await client.group(GROUP)).partition_count
+    for partition in range((await client.topic("orders")).partitions):
         found.offsets[partition] = await client.committed(GROUP, "orders", partition)
     store = EventStore(client, "accounts")
     for key in AGGREGATES:
@@ -126,6 +129,8 @@ class BankLedger:
         """Raise ``InvariantError`` if the broker's data contradicts the recorded outcomes."""
         self._check_orders(found)
         self._check_ledger(found)
+        text = f"the group has {found.group_partitions} of {len(found.offsets)} partitions"
+        check_invariant("grown", found.group_partitions == len(found.offsets), text)
         self._check_aggregates(found)
 
     def _check_orders(self, found: CommittedData) -> None:

@@ -3,6 +3,7 @@
 ::
 
     customers --transactions--> orders --tellers, with offsets--> ledger <-- a reader
+    a manager --adds partitions--> orders
     writers   --competing appends and snapshots--> accounts
 
 An order is ``NAME FROM TO AMOUNT``. Its transfer is two entries ``NAME ACCOUNT AMOUNT`` in the
@@ -149,6 +150,20 @@ class BankClients:
             else:
                 check_invariant("time-out", False, f"{name} is still open after 20 s")
         self.note("count", fate)
+
+    async def manager(self, most: int) -> None:
+        """Add partitions to the orders one by one, and thereby to the group of the tellers."""
+        client = self._connect()
+        try:
+            count = PARTITIONS["orders"]
+            while count < most:
+                await self._pause(0.08)
+                with self._surviving():
+                    wanted = min((await client.topic("orders")).partitions + 1, most)
+                    count = (await client.alter_topic("orders", partitions=wanted)).partitions
+                    self.note("count", "groups grown")
+        finally:
+            await client.close()
 
     # -- tellers ---------------------------------------------------------------------------
 

@@ -6,10 +6,13 @@ Each comes with a seed of the bank simulation that detects it.
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from campaigns.crash.mutants import build_growth_without_offsets
 from campaigns.simulation.mutants import Mutant
 from cursus.broker.coordinator import transaction_state as engine
 from cursus.broker.coordinator.group_membership import Membership
+from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_coordinator import Coordinator, Owner
+from cursus.broker.group_steps import GroupSteps
 from cursus.broker.partition.aggregates import PartitionAggregates
 from cursus.broker.partition.partition import Accepted
 from cursus.client import Consumer, Transaction
@@ -86,6 +89,15 @@ MUTANTS: Final = (
     _mutant_case(
         "skips a partition", engine, "_add_missing", _without_the_first_partition, 0, "there"
     ),
+    _mutant_case(
+        "grows without the offsets",
+        Groups,
+        "build_growth",
+        build_growth_without_offsets,
+        1,
+        "offsets",
+    ),
+    _mutant_case("leaves the group too small", GroupSteps, "grow", _nothing, 1, "grown"),
     _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 7, "time-out"),
     _mutant_case(
         "accepts two writers",

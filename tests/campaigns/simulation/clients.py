@@ -37,6 +37,8 @@ TOPICS: dict[str, dict[str, Any]] = {
 }
 CHURN = ("churn-0", "churn-1")
 GROUPS = ("g", "h", "i")
+#: The topic "plain" grows to this many partitions, and its groups with it.
+MOST_PARTITIONS = 6
 #: What is refused without having changed anything, whoever asks.
 REFUSALS = frozenset(
     {
@@ -51,6 +53,7 @@ REFUSALS = frozenset(
         "storage_closed",
         "topic_revision_conflict",
         "group_partition_count_mismatch",
+        "group_incarnation_mismatch",
         "topic_mismatch",
         "version_conflict",
         "offset_out_of_range",  # retention was faster than the reader
@@ -225,7 +228,9 @@ class Clients:
         group = self.ledger.groups.get(self.rng.choice(GROUPS))
         if group is None or group.ending:
             return
-        offsets = {p: self.ledger.next() for p in self.rng.sample(range(2), self.rng.randint(1, 2))}
+        partitions = range(self.ledger.topics["plain"].partitions)
+        chosen = self.rng.sample(partitions, self.rng.randint(1, 2))
+        offsets = {partition: self.ledger.next() for partition in chosen}
         for partition, offset in offsets.items():
             group.ask(partition, offset)
 
@@ -255,7 +260,7 @@ class Clients:
         if group is None and name not in self.ledger.registering:
             self.ledger.registering.add(name)
             try:
-                await self.ask("register", lifecycle.register_group(name, "plain", 2))
+                await self.ask("register", lifecycle.register_group(name, "plain"))
             except Refused:
                 self.ledger.registering.discard(name)
                 raise
@@ -273,6 +278,18 @@ class Clients:
                 group.ending = False
                 raise
             del self.ledger.groups[name]
+
+    async def grow_groups(self) -> None:
+        """Add a partition to the topic of the groups, while they commit."""
+        tracked = self.ledger.topics["plain"]
+        count = tracked.partitions + 1
+        if count <= MOST_PARTITIONS:
+            step = self.storage.lifecycle.alter_topic("plain", {"partitions": count})
+            await self.ask("grow groups", step)
+            tracked.partitions = count
+            for name, state in self.storage.groups.states.items():
+                is_small = state.topic == "plain" and state.partition_count < count
+                check_invariant("grown", not is_small or self.broken(), f"{name} has not grown")
 
     # -- topics ----------------------------------------------------------------------------
 
@@ -373,7 +390,8 @@ class Clients:
         await self.ask("decide", say("committing", messages=messages, offsets=offsets))
         deal.decided = True
         await self.ask("finish", transactions.finish(name))
-        deal.finished = True
+        if group is not None and offsets and not group.ending:
+            group.acknowledge(0, offsets[0].offset)
 
     def _staged_offset(self, group: GroupEpoch) -> list[tj.StagedOffset]:
         offset = self.ledger.next()
@@ -386,7 +404,7 @@ class Clients:
                 generation=1,
                 partition=0,
                 offset=offset,
-                registration_epoch=group.epoch,
+                registration_epoch=self.storage.groups.epoch(group.name),
             )
         ]
 
@@ -426,7 +444,7 @@ class Clients:
         await self.ask("roll", partition.log.roll())
 
     def all(self) -> list[Coroutine[Any, Any, None]]:
-        """Twenty-six clients."""
+        """Twenty-seven clients."""
         once: list[dict[int, int]] = [self._sequences(f"once-{n}") for n in range(3)]
         return [
             *(self.keep(lambda n=n: self.produce(f"p{n}"), 0.02) for n in range(8)),
@@ -436,6 +454,7 @@ class Clients:
             self.keep(self.fetch_offsets, 0.01),
             self.keep(self.churn_groups, 0.05),
             self.keep(self.churn_topics, 0.04),
+            self.keep(self.grow_groups, 0.2),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.04) for n in range(3)),
             *(self.keep(lambda k=k: self.events(k), 0.04) for k in (b"cart-1", b"cart-2")),
             self.keep(self.housekeeping, 0.2),

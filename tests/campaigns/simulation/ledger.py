@@ -123,7 +123,7 @@ class TopicEpoch:
 
 @dataclass
 class GroupEpoch:
-    """One epoch of a group, with the acknowledged, requested and fetched offsets by partition."""
+    """A group until its deletion, with the acknowledged, requested and fetched offsets."""
 
     name: str
     epoch: int

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from unittest.mock import patch
 
-from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.group_offsets import Groups, _check_offsets
 from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.partition.producer_state import Producers
@@ -136,7 +136,7 @@ def _shown_at_once(groups: Groups, group: Any, topic: str, given: Any) -> Any:
 
 
 async def _live_at_once(groups: Groups, record: Any) -> None:
-    if record.type == REGISTRATION:
+    if record.type == REGISTRATION and groups.get(record.group) is None:
         from cursus.broker.coordinator.group_offsets import LiveGroup
 
         state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
@@ -145,6 +145,10 @@ async def _live_at_once(groups: Groups, record: Any) -> None:
         asyncio.get_running_loop().create_task(_WRITE_LIFE(groups, record))
     else:
         await _WRITE_LIFE(groups, record)
+
+
+def _check_commit_despite_mark(groups: Groups, group: str, topic: str, offsets: Any) -> Any:
+    return _check_offsets(groups._require_group(group), topic, offsets)
 
 
 def _validate_against_durable(
@@ -237,6 +241,12 @@ MUTANTS: Final = {
         Groups,
         "write_lifecycle_record",
         _live_at_once,
+    ),
+    "growth-takes-commits": _bug(
+        "a group that takes commits of its old epoch while it grows",
+        Groups,
+        "check_commit",
+        _check_commit_despite_mark,
     ),
     "topic-not-marked": _bug(
         "a topic that others use while it is deleted", Topics, "mark", _not_marked

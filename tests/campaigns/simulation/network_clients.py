@@ -527,7 +527,7 @@ class NetworkClients(Clients):
         group = self.ledger.groups.get(self.rng.choice(TEAMS))
         if group is None:
             return
-        for partition in range(2):
+        for partition in range(self.ledger.topics["plain"].partitions):
             least = max(group.acknowledged.get(partition, 0), group.seen.get(partition, 0))
             text = await self.asked(
                 caller, "FETCH_OFFSET", topic="plain", partition=partition, group=group.name
@@ -597,5 +597,6 @@ class NetworkClients(Clients):
             *(self.keep(self.administer, 0.05) for _ in range(2)),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.05) for n in range(2)),
             *(self.keep(self.register, 0.01) for _ in range(2)),
+            self.keep(self.grow_groups, 0.1),
             self.keep(self.housekeeping, 0.2),
         ]

@@ -9,6 +9,7 @@ everybody still asks. The project's own start then judges what is left, and the 
 against what it recovers. Besides the four invariants of ``ledger``, these must hold:
 
 *order*     requests are answered in the order of their records in the log
+*grown*     when a topic has grown, its groups have the new partitions, and all their offsets
 *answer*    every request gets an answer, every refusal has a reason, and every shutdown completes
 *starts*    a start is refused only in the cases that the crash harness permits, and the documented
             remedy works
@@ -146,6 +147,7 @@ class Simulation:
         check_nothing_is_missing(runtime.plan, host.tree)
         await self._check(storage, clients)
         await self._create(storage, clients)
+        await storage.lifecycle.grow_groups(storage.groups.states)  # as the server does
         host.armed = True
         tasks = [asyncio.ensure_future(work) for work in clients.all()]
         requests = sum(self.report.counts.values())
@@ -240,13 +242,15 @@ class Simulation:
         ledger, found = self.ledger, storage.groups.states
         for name, group in list(ledger.groups.items()):
             state = found.get(name)
-            if state is None or state.epoch != group.epoch:
+            if state is None:
                 check_invariant(
                     "there", group.ending, f"group {name} of epoch {group.epoch} is gone"
                 )
                 del ledger.groups[name]
             else:
-                group.ending = False
+                text = f"group {name} is at epoch {state.epoch}, and was at {group.epoch}"
+                check_invariant("back", state.epoch >= group.epoch, text)
+                group.ending, group.epoch = False, state.epoch
                 group.look(state.offsets.get("plain", {}))
         for name, state in found.items():
             if name not in ledger.groups:

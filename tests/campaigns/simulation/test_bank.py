@@ -14,7 +14,7 @@ EXTRA_SEEDS = 40
 #: Events that must occur in the runs; otherwise the seeds do not test them.
 REQUIRED_EVENTS = {
     *("power lost", "killed", "connections cut", "abort", "fence", "time out"),
-    *("orders committed", "transfers committed", "snapshots saved"),
+    *("orders committed", "transfers committed", "snapshots saved", "groups grown"),
     *("OutcomeUnknown", "Fenced", "TransactionAborted", "VersionConflict"),
 }
 

@@ -38,6 +38,7 @@ REQUIRED_EVENTS = {
     "unregister",
     "create",
     "grow",
+    "grow groups",
     "delete",
     "truncate",
     "begin",

@@ -11,6 +11,7 @@ from support.store_help import plan_of
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.formats.record import Record
 from cursus.replay.losses import select_faults
@@ -77,7 +78,8 @@ def test_the_index_of_a_lost_segment_expires_with_the_segment_after_the_gap(tmp_
 
     def expire(name):
         os.utime(tmp_path / name, (0, 0))
-        with BlockingRuntime.start(str(tmp_path)) as runtime:
+        settings = Settings.from_settings({"log_retention_hours": 168})
+        with BlockingRuntime.start(str(tmp_path), settings) as runtime:
             runtime.storage.publish("orders", 0, [Record(payload=b"new")])
             runtime.storage.partition("orders", 0).roll()
             runtime.storage.retain("orders", 0)

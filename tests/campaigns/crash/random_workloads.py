@@ -109,7 +109,7 @@ class _OperationGenerator:
         if name is None:
             return None
         partition = self.rng.randrange(self.world.topics[name].partitions)
-        key = self.rng.choice(["cart-1", "cart-2"])
+        key = f"cart-{partition}-{self.rng.choice([1, 2])}"  # an aggregate has one partition
         version = self.world.versions[name, partition].get(key.encode(), 0)
         payloads = ["e" * self.rng.choice([1, 90, 300])] * self.rng.randint(1, 2)
         return AppendEvents(name, partition, events(key, version + 1, payloads), SEGMENT_BYTES)

@@ -149,6 +149,8 @@ def test_retention_and_compaction_leave_the_modes_of_a_linked_copy_alone(tmp_pat
         engine.storage.create_topic("table", COMPACTS)
         engine.fill("expiring", 5)
         engine.fill("table", 5, b"key")
+        for log in logs.glob("*/*.log"):
+            log.chmod(0o640)  # a mode that the broker would change
         before, linked = read_files(logs), link_tree(logs)
         engine.after(10 * MINUTE)
         assert engine.upkeep.counts["retention", "removed"]

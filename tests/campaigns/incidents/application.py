@@ -78,7 +78,10 @@ class Application:
     def configure(self, topic, **changes):
         """Create a topic, or change its settings."""
         settings = self.ledger.settings.get(topic, {}) | changes
-        self.storage.create_topic(topic, settings)
+        if topic in self.storage.topics:
+            self.storage.alter_topic(topic, settings)
+        else:
+            self.storage.create_topic(topic, settings)
         self.ledger = replace(self.ledger, settings=self.ledger.settings | {topic: settings})
 
     def delete(self, topic):

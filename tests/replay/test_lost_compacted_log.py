@@ -8,6 +8,7 @@ import pytest
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.broker.settings import Settings
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata import manifest
 from cursus.formats.record import Record, encode_frame
@@ -72,7 +73,8 @@ def test_a_start_keeps_only_the_marker_that_no_crash_explains(base, was_emptied,
 def test_the_marker_outlasts_a_compaction_but_not_retention(logs):
     locate_log(logs, 10).unlink()
     machine = replace(this_machine(), compact=compact_copies)  # spares a process
-    with BlockingRuntime.start(str(logs), machine=machine) as runtime:
+    settings = Settings.from_settings({"log_retention_hours": 168})
+    with BlockingRuntime.start(str(logs), settings, machine) as runtime:
         runtime.storage.partition("t", 0).roll()
         assert runtime.storage.compact("t", 0).segments_rewritten == 1
         assert list_signs(logs) == ["compacted_log_missing"]

@@ -182,7 +182,8 @@ class Work:
         return f"commit offset {end} of {topic, partition}"
 
     def append_event(self):
-        where, key = self._choose_partition(EVENTS), self.rng.choice([b"ann", b"bob"])
+        where = _, partition = self._choose_partition(EVENTS)
+        key = self.rng.choice([b"ann-%d", b"bob-%d"]) % partition  # an aggregate has one partition
         version = self.storage.aggregates(*where).version(key) + 1
         event = self._make_record(key=key, event_type=b"Moved", aggregate_version=version)
         self._acknowledge(where, self.storage.append_event(*where, event), [event])

@@ -33,6 +33,7 @@ ARGUMENTS = {
     "aggregates": ("carts", 0),
     "append": (ONE[0],),
     "append_batch": (ONE,),
+    "alter_topic": ("t", {"retention_hours": 5}),
     "append_event": ("carts", 0, EVENT),
     "beside": (list,),
     "commit_offsets": ("g", "t", {0: 1}),

@@ -203,7 +203,7 @@ def test_each_record_is_processed_once(served: BrokerProcess) -> None:
 def test_records_of_a_revoked_partition_are_not_committed(served: BrokerProcess) -> None:
     async def main() -> None:
         async with clients(served) as (client, _, other):
-            await client.create_topic("in", 2)
+            await client.alter_topic("in", 2)
             async with Producer(client) as producer:
                 await producer.send("in", "6", partition=1)
             changed = asyncio.Event()

@@ -152,7 +152,7 @@ def share_between_tasks(kind, address, ledger):
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.full_size) for seed in range(1, 6))]
 )
 def test_whatever_a_caller_was_told_is_stored_is_in_the_log(served, client, kind, seed, size):
-    client.create_topic("t", 2)
+    client.alter_topic("t", 2)
     ledger, portal, proxy = Ledger(seed, size(2, 6)), Portal(), Proxy(served.port)
     portal.call(proxy.__aenter__())
     try:

@@ -82,10 +82,10 @@ MUTANTS: Final = (
         "stages before the disk", transactions, "_respond_when_durable", _at_once, 74, "there"
     ),
     _mutant_case(
-        "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 1, "fenced"
+        "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 5, "fenced"
     ),
     _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
-    _mutant_case("commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "there"),
+    _mutant_case("commits without the offsets", engine, "staged_offsets", _no_offsets, 2, "there"),
     _mutant_case(
         "skips a partition", engine, "_add_missing", _without_the_first_partition, 0, "there"
     ),
@@ -98,7 +98,7 @@ MUTANTS: Final = (
         "offsets",
     ),
     _mutant_case("leaves the group too small", GroupSteps, "grow", _nothing, 1, "grown"),
-    _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 7, "time-out"),
+    _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 1, "time-out"),
     _mutant_case(
         "accepts two writers",
         PartitionAggregates,

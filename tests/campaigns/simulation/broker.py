@@ -26,7 +26,12 @@ class BrokerSimulation(Simulation):
 
     def _clients(self, host: SimulatedHost, storage: Storage) -> Clients:
         report = self.report
-        return NetworkClients(host, storage, self.ledger, self.rng, report.counts, report.history)
+        clients = NetworkClients(
+            host, storage, self.ledger, self.rng, report.counts, report.history
+        )
+        # With more partitions, each gets fewer commits, and their races become rare.
+        clients.grows_groups = report.seed % 2 == 1
+        return clients
 
 
 def simulate_broker(seed: int) -> Report:

@@ -165,6 +165,7 @@ class NetworkClients(Clients):
     ) -> None:
         super().__init__(storage, ledger, rng, counts, history, lambda: host.failed)
         self.host = host
+        self.grows_groups = False
         sessions = {
             "consumer_session_timeout_ms": str(SESSION_MS),
             "consumer_heartbeat_check_ms": str(CHECK_MS),
@@ -597,6 +598,6 @@ class NetworkClients(Clients):
             *(self.keep(self.administer, 0.05) for _ in range(2)),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.05) for n in range(2)),
             *(self.keep(self.register, 0.01) for _ in range(2)),
-            self.keep(self.grow_groups, 0.1),
+            *([self.keep(self.grow_groups, 0.1)] if self.grows_groups else []),
             self.keep(self.housekeeping, 0.2),
         ]

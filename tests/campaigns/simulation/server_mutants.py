@@ -152,9 +152,10 @@ def _in_the_new_log(self: Groups, group: Any, topic: str, given: dict[int, int])
     return _snapshot(self, group, topic, given)
 
 
-async def _counted_early(self: Lifecycle, group: str, topic: str) -> bool:
+async def _counted_early(self: Lifecycle, group: str, topic: str, **options: Any) -> bool:
     """Look at the topic before earlier steps have run."""
-    return await _register_group(self, group, topic, self._topics.definition(topic).partitions)
+    count = self._topics.definition(topic).partitions
+    return await _register_group(self, group, topic, count, **options)
 
 
 MUTANTS: Final = (

@@ -15,9 +15,8 @@ KNOWN_SEEDS = {
     "ignores heartbeats": 1,
     "keeps ended streams": 2,
     "mixes groups up": 1,
-    "never makes room": 2,
-    "registers for a deleted topic": 11,
-    "shows commits too early": 4,
+    "registers for a deleted topic": 33,
+    "shows commits too early": 20,
     "waits for the wrong log": 10,
 }
 

@@ -19,11 +19,9 @@ BLOCKS, SEEDS_PER_BLOCK = 5, 3
 MAX_SEEDS = 200
 #: Seeds that show a rare bug. They are tried first, which only saves time.
 KNOWN_SEEDS = {
-    "close-drops-writes": 15,
-    "repeat-answered-early": 1,
     "snapshot-not-synced": 1,
     "tentative-shown": 1,
-    "topic-gone-under-commit": 5,
+    "topic-gone-under-commit": 14,
     "waiter-lost-at-a-roll": 2,
 }
 #: Events that must occur in the runs; otherwise the seeds do not test them.

@@ -581,7 +581,8 @@ class Inspector:
 def month(tmp_path, monkeypatch, size):
     monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
     # Each run hashes the empty 10 MiB of every active index, which would take most of the time.
-    settings = size(Settings(log=LogSettings(log_index_size_bytes=1 << 16)), Settings())
+    index_bytes = size(1 << 16, LogSettings().log_index_size_bytes)
+    settings = Settings(LogSettings(log_index_size_bytes=index_bytes, log_retention_hours=168))
     with ExitStack() as stack:
         yield Month(tmp_path, settings, stack, monkeypatch)
 

@@ -224,7 +224,7 @@ def test_the_loops_get_no_warning_about_their_batches(
     example = re.sub(r"( +)with client\.transaction.*", r"\g<0>\n\1    disturb()", example)
     with sync.Client(cursus_broker.address) as client:
         for topic in (source, target, "dead-letters"):
-            client.create_topic(topic, 2)
+            client.create_topic(topic, 2 if topic == source else 1)
         with client.transaction("input") as transaction:  # which leaves trailing markers
             for number in range(500):
                 transaction.put(source, f"a pays b {number}", key="k", partition=number % 2)

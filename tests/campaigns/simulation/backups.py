@@ -109,6 +109,8 @@ class Backups(Bank):
                 await lifecycle.delete_topic(name)
             elif what == "truncated":
                 await lifecycle.truncate_topic(name, revision)
+            elif what == "created":
+                await lifecycle.create_topic(name, {"partitions": 1})
             else:
                 await lifecycle.alter_topic(name, {"partitions": partitions + 1})
             self.shapes.append(_shape(storage))

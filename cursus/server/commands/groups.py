@@ -8,9 +8,8 @@ and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75, 82 and 112.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import wraps
-from types import CoroutineType
 from typing import Any, Final
 
 from cursus import layout
@@ -78,7 +77,7 @@ def after_growth(handler: Callable[[Call], Outcome]) -> Callable[[Call], Outcome
     async def wait_and_handle(call: Call) -> Response | TwoFrames | AfterDisk:
         await _wait_for_growth(call)
         outcome = handler(call)
-        return await outcome if isinstance(outcome, CoroutineType) else outcome
+        return await outcome if isinstance(outcome, Coroutine) else outcome
 
     @wraps(handler)
     def handle(call: Call) -> Outcome:

@@ -8,7 +8,6 @@ from support.stored_databases import stored_database
 from support.topic_epochs import World
 
 import inspect_db
-from cursus.settings.table import DEFAULTS
 
 
 def text_of(page):
@@ -171,8 +170,8 @@ def test_a_pause_beyond_the_retention_is_named_first(tmp_path):
     site = Site({"a": tmp_path / "a.db"})
     first, *others = site.json("/a/query-never_received.json?_shape=array")
     assert (first["group_name"], first["certainty"]) == ("d-stood", "unknown")
-    assert first["stood_still_hours"] > DEFAULTS.log_retention_hours
-    assert f"the retention of {DEFAULTS.log_retention_hours} hours" in first["pause"]
+    assert first["stood_still_hours"] > 168
+    assert "the retention of 168 hours" in first["pause"]
     assert first["first_offset"] <= min(lost) <= max(lost) <= first["last_offset"]
     assert {it["stood_still_hours"] for it in others} == {None}
     assert {it["group_name"] for it in others} == set(topics)

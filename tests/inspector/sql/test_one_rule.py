@@ -47,6 +47,7 @@ INTENDED = {
     ("producers_only_in_checkpoint", "records recreated"): "removed records are its subject",
     ("forward_steps", "epochs"): SAID,
     ("late_commits", "epochs"): SAID,
+    ("never_received", "epochs"): SAID,
     ("offsets_at", "epochs"): SAID,
     ("topic_history", "epochs"): SAID,
     ("topic_history", "commits"): "the groups of its topic are in epoch 1",

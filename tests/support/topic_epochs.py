@@ -58,6 +58,7 @@ class GroupEpoch:
     offsets: dict = field(default_factory=dict)
     got: dict = field(default_factory=lambda: defaultdict(set))
     steps: list = field(default_factory=list)
+    growths_without_commits: list = field(default_factory=list)
 
 
 class World:
@@ -103,11 +104,13 @@ class World:
         logs = self.logs.setdefault(topic, [])
         logs += [[0, 0] for _ in range(partitions - len(logs))]
         given = {"partitions": partitions, "retention_bytes": 2500}
+        define = self.storage.alter_topic if kind == "grown" else self.storage.create_topic
+        event = self._do(topic, kind, lambda: define(topic, given))
         for life in self._readers(topic):
             if life.partitions < partitions:
                 life.epoch, life.partitions = life.epoch + 1, partitions
-        define = self.storage.alter_topic if kind == "grown" else self.storage.create_topic
-        return self._do(topic, kind, lambda: define(topic, given))
+                life.growths_without_commits += [] if life.offsets else [event]
+        return event
 
     def truncate(self, topic):
         revision = self.storage.topics[topic].revision

@@ -91,6 +91,13 @@ def check_endings(world, topic, rows, compacted):
             for it in world.group_epochs
             if (it.group, it.topic) == (life.group, topic) and it.epoch > life.epoch
         ]
+        if compacted:  # a growth without offsets looks like a first registration
+            again += [
+                event
+                for it in world.group_epochs
+                if (it.group, it.topic) == (life.group, topic) and it.epoch > life.epoch
+                for event in it.growths_without_commits
+            ]
         back = [event.begin <= (row["came_back"] or "") <= event.end for event in again]
         if compacted:
             assert all(offset <= life.offsets[at] for at, offset in stood.items())

@@ -174,7 +174,7 @@ class Work:
     def commit_offset(self):
         topic, partition = self._choose_partition()
         partitions = self.storage.topics[topic].partitions
-        group = f"{topic}-{partitions}"  # a group cannot grow
+        group = f"{topic}-readers"
         end = self.storage.partition(topic, partition).hwm
         self.storage.register_group(group, topic, partitions)
         self.storage.commit_offsets(group, topic, {partition: end})

@@ -79,22 +79,35 @@ def test_reads_stop_at_the_first_lost_record(tmp_path, caplog, base, kept, check
     assert "groups would skip the lost records" in line
 
 
-@pytest.mark.parametrize("then", ["nothing", "append", "roll"])
 @pytest.mark.parametrize("kept", [0, 7])
-def test_an_active_segment_that_has_lost_its_end_stops_reads_too(tmp_path, caplog, kept, then):
+def test_an_active_segment_that_has_lost_its_end_stops_reads_too(tmp_path, caplog, kept):
     with start(tmp_path) as runtime:
         storage = runtime.storage
         fill(storage)
         cut(tmp_path, 30, kept)
-        if then == "roll":
-            storage.partition("t", 0).roll()
-        if then != "nothing":
-            storage.publish("t", 0, [Record(payload=b"later")])
         assert fetch_page(storage, 0, committed=True) == (30 + kept, 30 + kept)
         for offset in (30 + kept, 39):
             with fails_at(offset):
                 fetch_page(storage, offset, committed=True)
         assert count_damage(storage) == len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("kept", [0, 7])
+@pytest.mark.parametrize(
+    "write",
+    [lambda it: it.partition("t", 0).roll(), lambda it: it.publish("t", 0, [Record(payload=b"x")])],
+    ids=["roll", "append"],
+)
+def test_nothing_follows_the_lost_end_of_an_active_segment(tmp_path, kept, write):
+    with start(tmp_path) as runtime:
+        storage = runtime.storage
+        fill(storage)
+        cut(tmp_path, 30, kept)
+        with pytest.raises(WriteFailedError, match="resized"):
+            write(storage)
+        assert fetch_page(storage, 0, committed=True) == (30 + kept, 30 + kept)
+        with fails_at(30 + kept):
+            fetch_page(storage, 30 + kept, committed=True)
 
 
 @pytest.mark.parametrize("kept", [0, 7])

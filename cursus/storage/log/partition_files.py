@@ -163,7 +163,10 @@ class PartitionFiles:
 
     def extent(self) -> Extent:
         """Return the current files of the log."""
-        if self._active is not None:
+        if self._guard.is_lost:
+            # Readers must notice if the file has less than was acknowledged.
+            self._active_bytes = self._guard.size or 0
+        elif self._active is not None:
             self._active_bytes = self._active.log.size
         return Extent(
             self._bases, self._compacted_bases, self._active_bytes, self.truncations, self._ends

@@ -60,8 +60,8 @@ class GroupSteps:
         self.count_members: Callable[[str], int] = lambda _: 0
         #: Is called with each group that has grown, before any request can use it again.
         self.on_growth: Callable[[GroupState], None] = lambda _: None
-        #: The groups that are growing, each with an event for the end of the attempt.
-        self.growing: dict[str, asyncio.Event] = {}
+        #: The groups that are growing, each with a future for the end of the attempt.
+        self.growing: dict[str, asyncio.Future[None]] = {}
         #: The groups that the last attempt has left too small, each with the reason.
         self.failed_growths: dict[str, str] = {}
         self._steps = steps
@@ -163,7 +163,7 @@ class GroupSteps:
             raise StoreError("registration_write_failed", warning, group=group)
         refusal = _update_in_progress_error(group)
         self._groups.mark(group, state.topic, refusal)
-        self.growing[group] = asyncio.Event()
+        self.growing[group] = asyncio.get_running_loop().create_future()
         try:
             await self.transactions.finish_all(self._journal.find_committing_ids({group}))
             await self._journal.make_durable()
@@ -175,7 +175,7 @@ class GroupSteps:
             self.on_growth(state)
         finally:
             self._groups.unmark(group, refusal)
-            self.growing.pop(group).set()
+            self.growing.pop(group).set_result(None)
 
     async def delete(self, group: str, active_members: int) -> bool:
         """Delete a group. Return False if it does not exist."""

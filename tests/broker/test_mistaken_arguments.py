@@ -40,5 +40,5 @@ def test_a_group_with_another_partition_count_is_registered_with_a_warning(stora
     assert storage.register_group("wrong", "parcels", 1)
     assert caplog.messages == [
         "group 'wrong' is registered with a partition count of 1, but topic 'parcels' has 2; "
-        "to correct this, delete the group and register it again"
+        "to correct this, register it again with 2"
     ]

@@ -27,6 +27,7 @@ EXEMPT = {
     "cursus/storage/disk/durable.py": "the module for durable writes",
     "cursus/storage/compaction_child.py": "starts a process and reads its answer from a pipe",
     "cursus/storage/disk/open_file.py": "compares a descriptor with its name, and writes nothing",
+    "cursus/storage/disk/in_place.py": "reads the owner and the blocks of a file that it copies",
     "cursus/storage/disk/locks.py": "flock needs a descriptor; lock files are never written",
     "cursus/storage/metadata/orphan_archive.py": "moves between two directories that it holds open",
 }

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from replay.test_epochs_and_revisions import visit
+from support.replayed_records import visit
 
 from cursus.formats.consumer_offsets.records import ConsumerRecord, OffsetItem, TopicSnapshot
 from cursus.replay.checks.consumer_groups import ConsumerReplay

@@ -17,7 +17,7 @@ README = demo.ROOT / "README.md"
 
 @pytest.mark.slow
 def test_the_demo_runs_the_readme_in_order_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    # LOG_DIR would override the option of the broker that the demonstration kills.
+    # LOG_DIR would contradict the option of the broker that the demonstration kills.
     environment = {**os.environ, "TMPDIR": str(tmp_path), "LOG_DIR": str(tmp_path / "own-data")}
     result = subprocess.run(
         [sys.executable, demo.__file__],

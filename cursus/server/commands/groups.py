@@ -90,7 +90,7 @@ def after_growth(handler: Callable[[Call], Outcome]) -> Callable[[Call], Outcome
 
 async def _wait_for_growth(call: Call) -> None:
     while growth := call.services.storage.lifecycle.group_steps.growing.get(call.get("group")):
-        await growth.wait()
+        await asyncio.shield(growth)
 
 
 def resolve_group_topic(call: Call, group: GroupState | None, topic: str) -> str:

@@ -19,7 +19,6 @@ that may be the last copy, and passes it to ``rescue``.
 Source: docs/spec/broker.md, section 9.4.
 """
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -79,10 +78,11 @@ class FileGuard:
         if self.is_lost or open_file is None or not open_file.is_untouched(file.size):
             self.check()
             if open_file is not None:
-                self._check_size_and_links(file, open_file.read_status())
+                self._check_size_and_links(file, open_file)
         self.size = file.size
 
-    def _check_size_and_links(self, file: WritableFile, status: os.stat_result) -> None:
+    def _check_size_and_links(self, file: WritableFile, open_file: OpenFile) -> None:
+        status = open_file.read_status()
         if status.st_size != file.size:
             self._begin_rescue()
             raise FileLostError.of(self.path)

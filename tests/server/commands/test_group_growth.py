@@ -7,7 +7,7 @@ import pytest
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.group_offsets import Groups
-from server.commands.test_group_rules import BILLING, Scene
+from server.commands.group_scene import BILLING, Scene
 from server.running import RefusedError, RunningBroker
 
 

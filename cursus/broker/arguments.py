@@ -103,9 +103,7 @@ def read_topic_setting(key: str, given: Any) -> Any:
     if key in {"idempotent", "event_sourcing"}:
         return read_flag(key, given)
     if key in {"read_acl", "write_acl"}:
-        if given and isinstance(given, str):  # to read it as a name would admit another principal
-            warn(key, given, "a list", "each of its characters counts as a principal")
-        elif not hasattr(given, "__iter__"):
+        if isinstance(given, str | bytes) or not hasattr(given, "__iter__"):
             raise argument_error(key, given, "a list of principals")
         return tuple(given)
     if key in {"cleanup_policy", "partitioner", "auth_policy"}:

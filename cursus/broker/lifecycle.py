@@ -30,7 +30,6 @@ Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sectio
 """
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
@@ -43,7 +42,7 @@ from cursus.broker.group_steps import GroupSteps
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.catalogue.findings import FormatError
-from cursus.formats.arguments import argument_error
+from cursus.formats.arguments import ArgumentError, argument_error
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
 from cursus.formats.metadata.topic_changes import (
@@ -56,8 +55,6 @@ from cursus.storage.disk.executor import Executor
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
-
-log = logging.getLogger(__name__)
 
 _SETTINGS: Final = (
     "partitions",
@@ -128,7 +125,7 @@ class Lifecycle:
         lists stay as they are.
         """
         name = enum_text(name)
-        fields = _normalize_settings(name, given)
+        fields = _normalize_settings(given)
         return await self._steps.run(partial(self._define, name, fields, intent, stored))
 
     async def _define(
@@ -139,7 +136,7 @@ class Lifecycle:
             self._topics.definition(name)  # raises topic_not_found
         current = self._topics.definitions.get(name)
         if not stored:
-            fields = imply_access_policy(current, fields)
+            fields = imply_access_policy(current, fields, intent)
         if current is None:
             self._require_unreferenced(name)
             # An incomplete deletion of an earlier topic with this name may have left references in
@@ -346,8 +343,8 @@ class Lifecycle:
         )
 
 
-def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a topic as plain values, and warn of those that have no effect."""
+def _normalize_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a topic as plain values. Raises ``ArgumentError``."""
     if not hasattr(fields, "items"):
         raise argument_error("given", fields, 'a mapping such as {"partitions": 3}')
     values = {}
@@ -357,5 +354,5 @@ def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]
         else:
             similar = get_close_matches(str(key).lower(), _SETTINGS, 1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_SETTINGS)}"
-            log.warning("topic %r: %r is not a setting, and is ignored; %s", topic, key, advice)
+            raise ArgumentError(f"{key!r} is not a setting of a topic; {advice}")
     return values

@@ -1,6 +1,7 @@
 """``cursus topic``: create, alter, delete, truncate, list and describe topics."""
 
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -20,7 +21,7 @@ from cursus.cli.output import (
 )
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
-from cursus.cli.target import Target, run_with_client, target_options
+from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.cli.topic_text import (
     Content,
     describe_definition,
@@ -29,6 +30,7 @@ from cursus.cli.topic_text import (
 )
 lazy from cursus.client import (
     Client,
+    Conflict,
     Deleted,
     InvalidRequest,
     NotFound,
@@ -40,7 +42,7 @@ lazy from cursus.client.topics import define_topic, find_topic
 lazy from cursus.formats.metadata.access_risks import grants_more
 lazy from cursus.formats.metadata.manifest import Policy
 lazy from cursus.formats.metadata.topic_changes import Intent
-lazy from cursus.formats.recovery.expectations import decode
+lazy from cursus.formats.recovery.expectations import ExpectedTopic, decode_topics
 lazy from cursus.formats.topic_pattern import topic_matches
 
 _name_argument = click.argument("name", shell_complete=complete_topic_names)
@@ -169,8 +171,9 @@ def create(
       cursus topic create bills --partitions 3 --retention-hours 7d
       cursus topic create --from expected.json
 
-    The command never changes a topic. With --from, a topic that exists must have the settings of
-    the file.
+    The command never changes a topic, and fails if NAME exists. With --from, a topic may exist if
+    it has the settings that the file mentions. Otherwise, the command creates the other topics,
+    and then fails.
     """
     if (name is None) == (file is None):
         raise click.UsageError("pass a name or --from FILE")
@@ -179,32 +182,50 @@ def create(
         for option in settings:
             warn_no_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
 
-    async def work(client: Client) -> None:
-        if name is not None:
-            if await find_topic(client, name):
-                raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            created = await _define_topic(client, name, settings, "create")
-            print_change(created, as_json, describe_definition("Created", created))
-        else:
-            topics = await _create_from_file(client, str(file))
-            print_change(topics, as_json, *(describe_definition("Set up", item) for item in topics))
+    async def work(client: Client) -> int:
+        if name is None:
+            return await _create_from_file(client, str(file), as_json)
+        if await find_topic(client, name):
+            raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
+        created = await _define_topic(client, name, settings, "create")
+        print_change(created, as_json, describe_definition("Created", created))
+        return 0
 
     run_with_client(target, work)
 
 
-async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
-    """Create the topics of an ``expected.json``, and check those that exist."""
-    created = []
-    for item in read_file(file, decode).topics:
-        # The file can have the definition of a stored topic whose policy ignores its lists.
-        new = await define_topic(client, item.topic, item.definition(), "create", stored=True)
+async def _create_from_file(client: Client, file: str, as_json: bool) -> int:
+    """Create the topics of an ``expected.json``, check those that exist, and return the status."""
+    topics, conflicts = [], []
+    for item, given in read_file(file, decode_topics):
+        try:
+            new = await _create_expected(client, item, given)
+        except Conflict as error:
+            conflicts.append(error)
+            continue
         if new.auth_policy != "acl" and (new.read_acl or new.write_acl):
             print_message(
-                f"warning: the file gives {new.topic} the policy {new.auth_policy}, which ignores "
-                f"its access lists; to apply them: cursus topic alter {new.topic} --auth-policy acl"
+                f"warning: {new.topic} has the policy {new.auth_policy}, which ignores its "
+                f"access lists; to apply them: cursus topic alter {new.topic} --auth-policy acl"
             )
-        created.append(new)
-    return created
+        topics.append(new)
+    print_change(topics, as_json, *(describe_definition("Set up", item) for item in topics))
+    for conflict in conflicts:
+        print_message(f"error: {conflict}")
+    return EXIT_REFUSED if conflicts else 0
+
+
+async def _create_expected(
+    client: Client, item: ExpectedTopic, given: Mapping[str, Any]
+) -> TopicDefinition:
+    """Create a topic with all expected settings. One that exists needs only the ``given`` ones."""
+    # The file can have the definition of a stored topic whose policy ignores its lists.
+    try:
+        return await define_topic(client, item.topic, item.definition(), "create", stored=True)
+    except Conflict as error:
+        if error.code != "topic_exists":
+            raise
+    return await define_topic(client, item.topic, given, "create", stored=True)
 
 
 @topic.command()

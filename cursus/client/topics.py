@@ -119,7 +119,7 @@ async def _define_in_two_steps(
             raise
     given = _as_received(settings)
     if not stored:
-        given = imply_access_policy(current, given)
+        given = imply_access_policy(current, given, intent)
     if current is not None and intent == "create":
         if conflict := describe_conflict(current, given):
             details = {"topic": current.name, "reason": conflict}

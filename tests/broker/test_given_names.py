@@ -1,4 +1,4 @@
-"""Members of text enums as names and settings, and settings that do not exist."""
+"""Members of text enums as names and settings."""
 
 from enum import Enum
 
@@ -73,15 +73,3 @@ def test_a_topic_that_is_named_like_a_member_is_another_topic(tmp_path):
         assert refusal.value.code == "topic_not_found"
         records = runtime.storage.partition("Name.TOPIC", 0).records()
         assert [record.payload for record in records] == [b"kept"]
-
-
-def test_a_misspelt_setting_gets_a_warning(storage, caplog):
-    storage.create_topic("t", {"partitions": 1, "retention_hours": 1, "idempotent": True})
-    assert not caplog.messages
-    assert storage.create_topic("u", {"event_sourced": True, 7: 1}).definition.partitions == 4
-    misspelt, unknown = caplog.messages
-    assert misspelt == (
-        "topic 'u': 'event_sourced' is not a setting, and is ignored; "
-        "did you mean 'event_sourcing'?"
-    )
-    assert "7 is not a setting, and is ignored; use partitions, " in unknown

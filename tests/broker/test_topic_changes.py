@@ -38,3 +38,24 @@ def test_access_lists_apply_or_are_refused(storage):
     lists = {"read_acl": iter(["hr"]), "write_acl": {"hr"}}
     policy = storage.create_topic("pay", lists).definition.policy
     assert (policy.auth_policy, policy.read_acl, policy.write_acl) == ("acl", ("hr",), ("hr",))
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"readacl": ["hr"], "writeacl": ["hr"]}, "'readacl' is not .* did you mean 'read_acl'"),
+        ({"retention_hour": 1}, "did you mean 'retention_hours'"),
+        ({7: 1}, "7 is not a setting of a topic; use partitions, "),
+        ({"read_acl": "hr", "write_acl": ["hr"]}, "read_acl must be a list of principals"),
+        ({"read_acl": ["hr"], "write_acl": b"hr"}, "write_acl must be a list of principals"),
+        ({"read_acl": [], "write_acl": []}, "would ignore the empty read_acl and write_acl"),
+        ({"read_acl": [], "auth_policy": None}, "would ignore the empty read_acl"),
+    ],
+)
+def test_a_setting_that_would_be_misread_is_refused(storage, settings, text):
+    with pytest.raises((ValueError, FormatError), match=text):
+        storage.create_topic("new", settings)
+    with pytest.raises((ValueError, FormatError), match=text):
+        storage.alter_topic("t", settings)
+    assert "new" not in storage.topics
+    assert storage.create_topic("t", {}).definition.revision == 1

@@ -37,7 +37,7 @@ def client(request, address, monkeypatch):
 
         monkeypatch.setattr(commands, "_parse_intent", parse_intent)
         for rule in ("imply_access_policy", "drop_unused_lists"):
-            monkeypatch.setattr(lifecycle, rule, lambda _current, given: given)
+            monkeypatch.setattr(lifecycle, rule, lambda _current, given, *_: given)
     with Client(address) as client:
         yield client
 
@@ -98,6 +98,8 @@ def test_a_list_that_would_not_apply_is_refused(client):
     for options, text in (
         ({"read_acl": ["hr"]}, "read_acl needs write_acl too"),
         ({"write_acl": ["hr"]}, "write_acl needs read_acl too"),
+        ({"read_acl": [], "write_acl": []}, "would ignore the empty read_acl and write_acl"),
+        ({"write_acl": []}, "would ignore the empty write_acl"),
         ({"auth_policy": "open", **HR}, "open would ignore read_acl and write_acl"),
         ({"auth_policy": "deny_write", "read_acl": ["hr"]}, "deny_write would ignore read_acl;"),
     ):
@@ -108,6 +110,12 @@ def test_a_list_that_would_not_apply_is_refused(client):
     with pytest.raises(InvalidRequest, match="has a fixed policy"):
         client.alter_topic("__consumer_offsets", **HR)
     assert (client.topics(), client.topic("open")) == (("__consumer_offsets", "open"), existing)
+
+
+def test_empty_lists_admit_nobody_under_the_policy_acl(client):
+    empty = {"read_acl": [], "write_acl": []}
+    assert access_of(client.create_topic("pay", 1, auth_policy="acl", **empty)) == ("acl", (), ())
+    assert client.create_topic("pay", **empty) == client.alter_topic("pay", **empty)
 
 
 def test_a_stored_topic_with_ignored_lists_keeps_its_policy(broker, client):
@@ -126,6 +134,7 @@ def test_create_of_other_clients_still_alters_but_ignores_no_list(broker):
     with broker.client() as raw:
         raw.ask("CREATE", topic="t", partitions=1)
         assert raw.values("CREATE", topic="t", partitions=2)["partitions"] == "2"
+        assert raw.values("CREATE", topic="t", read_acl="", write_acl="")["auth_policy"] == "open"
         assert raw.refusal("CREATE", topic="t", read_acl="hr").code == "invalid_topic_policy"
         assert raw.values("CREATE", topic="t", read_acl="a", write_acl="b")["auth_policy"] == "acl"
 

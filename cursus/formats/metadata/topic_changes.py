@@ -32,7 +32,7 @@ _FIXED_SETTINGS: Final = ("replication_factor", "idempotent", "event_sourcing")
 
 
 def imply_access_policy(
-    current: TopicDefinition | None, given: Mapping[str, Any]
+    current: TopicDefinition | None, given: Mapping[str, Any], intent: Intent
 ) -> Mapping[str, Any]:
     """Return ``given`` with the policy under which its access lists apply.
 
@@ -40,6 +40,8 @@ def imply_access_policy(
     """
     lists = [name for name in ACCESS_LISTS if given.get(name)]
     if not lists:
+        if intent != "create_or_alter":  # in upstream's request, an empty list only clears one
+            _refuse_ignored_empty_lists(current, given)
         return given
     if current is not None and current.name == INTERNAL_TOPIC:
         raise _access_error(f"{INTERNAL_TOPIC} has a fixed policy, which would ignore {lists[0]}")
@@ -59,6 +61,17 @@ def imply_access_policy(
                 f"name the principals of {other}, or * for every user who has logged in"
             )
     return {**given, "auth_policy": "acl"}
+
+
+def _refuse_ignored_empty_lists(current: TopicDefinition | None, given: Mapping[str, Any]) -> None:
+    """Empty lists can mean "nobody" or "no limit", or come from a variable that is not set."""
+    lists = [name for name in ACCESS_LISTS if name in given]
+    has_acl = current is not None and current.policy.auth_policy == "acl"
+    if lists and not given.get("auth_policy") and not has_acl:
+        raise _access_error(
+            f"a topic without the auth_policy acl would ignore the empty {' and '.join(lists)}; "
+            "name the principals, add the auth_policy acl to admit nobody, or pass no access list"
+        )
 
 
 def drop_unused_lists(

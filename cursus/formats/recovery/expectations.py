@@ -8,16 +8,18 @@ at 0.
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from cursus.catalogue.findings import FormatError
 from cursus.console.name_lists import format_names
 from cursus.formats.json import user_json
 from cursus.formats.metadata.manifest import Policy
-from cursus.formats.metadata.topic_changes import ACCESS_LISTS, imply_access_policy
+from cursus.formats.metadata.topic_changes import imply_access_policy
 
 
 class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,17 +33,10 @@ class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     idempotent: bool = False
     event_sourcing: bool = False
     partitioner: str = "hash_key"
-    auth_policy: str = ""
+    auth_policy: str = "open"
     read_acl: tuple[str, ...] = ()
     write_acl: tuple[str, ...] = ()
     min_in_sync_replicas: int | msgspec.UnsetType = msgspec.UNSET
-
-    def __post_init__(self) -> None:
-        """Choose the policy if the file has none. A file that a tool has written always has one."""
-        if not self.auth_policy:
-            lists = {name: names for name in ACCESS_LISTS if (names := getattr(self, name))}
-            policy = imply_access_policy(None, lists).get("auth_policy", "open")
-            msgspec.structs.force_setattr(self, "auth_policy", policy)
 
     def definition(self) -> dict[str, Any]:
         """Return the definition without the topic name."""
@@ -93,11 +88,36 @@ def encode(expectations: Expectations) -> bytes:
 def decode(data: bytes) -> Expectations:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
     expectations = user_json.decode(data, Expectations, "a file of expectations")
+    topics = tuple(
+        replace(topic, auth_policy=given.get("auth_policy", "open"))
+        for topic, given in zip(expectations.topics, _read_given_settings(data), strict=True)
+    )
+    expectations = replace(expectations, topics=topics)
     _refuse_conflicting_entries(
         "topic", ((item.topic, _normalize_topic(item)) for item in expectations.topics)
     )
     _refuse_conflicting_entries("group", ((item.group, item) for item in expectations.groups))
     return expectations
+
+
+def decode_topics(data: bytes) -> list[tuple[ExpectedTopic, Mapping[str, Any]]]:
+    """Like :func:`decode`, but return each topic with the settings that its entry mentions."""
+    return list(zip(decode(data).topics, _read_given_settings(data), strict=True))
+
+
+def _read_given_settings(data: bytes) -> Iterator[Mapping[str, Any]]:
+    """Yield the settings in each entry of a well-formed file, and the policy that they imply."""
+    for given in user_json.parse(data).get("topics", ()):
+        topic = given.pop("topic")
+        if given.get("auth_policy"):
+            yield given  # it may be that of a stored topic, which ignores its lists
+            continue
+        given.pop("auth_policy", None)
+        try:
+            yield imply_access_policy(None, given, "create")
+        except FormatError as error:
+            name = format_names([topic])
+            raise ValueError(f"not a file of expectations: topic {name}: {error.message}") from None
 
 
 def _normalize_topic(topic: ExpectedTopic) -> object:

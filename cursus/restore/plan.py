@@ -292,7 +292,7 @@ class _Planner:
                 text = f"{name} partition {item.id} holds other records: the salvage has none"
                 raise RestoreError(records.add_merge_advice(text, wanted.event_sourcing))
         if description and any(item.leo for item in description.partitions):
-            _refuse_other_cleanup(description.definition, wanted)
+            _refuse_harmful_changes(description.definition, wanted, self._client.address.principal)
         self.result.topics.append(topic)
 
     def _choose_settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:
@@ -551,9 +551,16 @@ def _offsets_by_partition(groups: Iterable[SavedGroup]) -> _Committed:
     return committed
 
 
-def _refuse_other_cleanup(existing: TopicDefinition, wanted: TopicDefinition) -> None:
-    """Keep a repeated restore from undoing a retention that was set since, and deleting records."""
-    names = ("retention_hours", "retention_bytes", "cleanup_policy")
+def _refuse_harmful_changes(
+    existing: TopicDefinition, wanted: TopicDefinition, principal: str
+) -> None:
+    """Keep a repeated restore from deleting or exposing the records of a topic changed since."""
+    names = ["retention_hours", "retention_bytes", "cleanup_policy"]
+    # An interrupted restore leaves its temporary policy, which can be the stricter one: it has
+    # lists in place of deny_read or deny_write, and no list admits a client without a login.
+    is_temporary = existing.policy == with_access_for(wanted, principal).policy
+    if access_risks.grants_more(wanted.policy, existing.policy) and not is_temporary:
+        names += ["auth_policy", "read_acl", "write_acl"]
     old, new = ({name: getattr(item.policy, name) for name in names} for item in (existing, wanted))
     if changes := _describe_changes(old, new):
         raise RestoreError(

@@ -18,7 +18,7 @@ _EVERYONE: Final = "*"
 
 
 def settings_of(definition: TopicDefinition) -> dict[str, Any]:
-    """Return the arguments of ``create_topic`` for a definition."""
+    """Return the settings of a definition, as ``define_topic`` takes them."""
     settings = asdict(definition)
     for name in ("name", "revision", "lifecycle_epoch"):
         del settings[name]

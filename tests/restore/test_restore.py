@@ -199,12 +199,12 @@ def test_a_topic_with_other_records_is_refused(cursus, client, saved, topic, par
     client.create_topic("orders", 2, idempotent=True)
     client.create_topic("audit", 1)
     cursus("produce", topic, "--partition", str(partition), stdin=b"foreign\n" * count)
-    client.alter_topic("audit", auth_policy="deny_read")
+    client.alter_topic("audit", read_acl=["eve", "bob"], write_acl=["ann"])
     found = cursus("restore", str(saved), "--execute")
     assert found.status == 1
     assert f"{topic} partition {partition} holds other records" in found.err
     assert "carts" not in client.topics()
-    assert client.topic("audit").auth_policy == "deny_read"
+    assert client.topic("audit").read_acl == ("eve", "bob")
 
 
 def test_a_repeated_restore_does_not_undo_a_later_retention(cursus, client, saved):
@@ -447,3 +447,37 @@ def test_a_restore_that_opens_a_topic_says_so_first(cursus, client, saved):
     assert [(it["topic"], it["kind"]) for it in found.json["access"]] == [
         ("orders", "wider_access")
     ]
+
+
+@pytest.mark.parametrize(
+    "access", [{"read_acl": ["hr"], "write_acl": ["hr"]}, {"auth_policy": "deny_write"}]
+)
+def test_a_repeated_restore_opens_no_topic_that_was_closed(cursus, client, saved, access):
+    words = ["restore", str(saved), "--topic", "orders", "--execute"]
+    assert cursus(*words).status == 0
+    closed = client.alter_topic("orders", **access)
+    found = cursus(*words)
+    assert (found.status, client.topic("orders")) == (1, closed)
+    assert "orders has records, and the restore would change auth_policy from" in found.err
+    client.alter_topic("orders", auth_policy="open")
+    assert cursus(*words).status == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("policy", "read_acl", "write_acl"), [("deny_write", "*", "root"), ("deny_read", "root", "*")]
+)
+def test_a_killed_restore_continues_from_its_temporary_access(
+    cursus, saved, tmp_path, policy, read_acl, write_acl
+):
+    topic = {"topic": "orders", "partitions": 2, "idempotent": True, "auth_policy": policy}
+    expected = tmp_path / "expected.json"
+    expected.write_text(json.dumps({"topics": [topic]}))
+    with RunningBroker(tmp_path / "new", sasl_users="root:secret:*") as new:
+        login = [f"--broker=127.0.0.1:{new.port}", "--principal=root", "--token=secret"]
+        words = ["restore", str(saved), "--topic=orders", f"--expect={expected}", "--execute"]
+        assert cursus(*words, *login).status == 0
+        lists = ["--auth-policy=acl", f"--read-acl={read_acl}", f"--write-acl={write_acl}"]
+        assert cursus("topic", "alter", "orders", *lists, *login).status == 0
+        assert cursus(*words, *login).status == 0
+        assert new.storage.topics.definitions["orders"].policy.auth_policy == policy

@@ -9,9 +9,11 @@ from typing import Final
 
 lazy from cursus.client import Extras
 
-#: One record to send: value, key, topic, partition, optional fields, and its offset in the log that
-#: it was copied from. Only JSON lines have the last four. A plain tuple is used for speed.
-type InputRecord = tuple[bytes, bytes, str | None, int | None, Extras | None, int | None]
+#: The topic, partition and offset that a record had in the log that it was copied from.
+type Origin = tuple[str | None, int | None, int]
+#: One record to send: value, key, topic, partition, optional fields, and origin. Only JSON lines
+#: have the last four. A plain tuple is used for speed.
+type InputRecord = tuple[bytes, bytes, str | None, int | None, Extras | None, Origin | None]
 _CHUNK_BYTES: Final = 1 << 16
 
 

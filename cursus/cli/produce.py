@@ -120,7 +120,8 @@ def _parse_json_lines(
                 )
             record_key = from_json_data(line.key) if key is None else key
             value = from_json_data(line.value)
-            yield value, record_key, line.topic, line.partition, extras, line.offset
+            origin = None if line.offset is None else (line.topic, line.partition, line.offset)
+            yield value, record_key, line.topic, line.partition, extras, origin
 
 
 @click.command(cls=Command)
@@ -436,10 +437,10 @@ class RecordSender:
         """Apply the topic and the partition of the command line."""
         if item is None:
             return None
-        value, key, topic, partition, extras, offset = item
+        value, key, topic, partition, extras, origin = item
         if self._partition is not None or self._by_key:
             partition = self._partition
-        return value, key, self._topic or topic, partition, extras, offset
+        return value, key, self._topic or topic, partition, extras, origin
 
     async def _put(self, items: Iterable[InputRecord | None]) -> None:
         put, unconfirmed = self._producer.put, self._unconfirmed

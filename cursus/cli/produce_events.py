@@ -8,7 +8,8 @@ compares its events with the stored ones, as far as it can read them. The input 
 A copy of an older log can have events that their aggregate ignores: those that lost a race, and
 those in a second partition. They conflict with the input itself, and not with what the broker had.
 Their lines are *exempt*: they are sent under the producer ID of a copy, which the broker lets pass.
-Only a line with an offset comes from a log, so no other line is exempt.
+A line is exempt only if its topic, partition and offset show that one log had both it and the
+earlier lines. Two logs that are joined in the input can have different aggregates with one key.
 
 A read for each aggregate would be slow. While the log grows only by the command's own records, the
 versions that it has seen remain valid, and an empty topic needs no reads at all.
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from cursus.cli.input import InputRecord, LineRefusedError
+from cursus.cli.input import InputRecord, LineRefusedError, Origin
 from cursus.cli.output import print_message
 from cursus.client import (
     BrokerFailed,
@@ -61,7 +62,37 @@ class _Event(NamedTuple):
     version: int
     content: EventContent
     partition: int | None
-    is_copied: bool
+    origin: Origin | None
+
+
+class _InputAggregate:
+    """What the input has had of one aggregate, in consecutive lines from one source topic."""
+
+    __slots__ = ("_first_partition", "_last_origin", "_versions", "is_split")
+
+    def __init__(self, event: _Event, origin: Origin) -> None:
+        #: The last run of consecutive versions, and the origin of the line that has ended it.
+        self._versions = range(event.version, event.version + 1)
+        self._last_origin = origin
+        self._first_partition = event.partition
+        #: Do its lines go to more than one partition?
+        self.is_split = False
+
+    @property
+    def source_topic(self) -> str | None:
+        """The topic that its lines were copied from."""
+        return self._last_origin[0]
+
+    def add(self, event: _Event, origin: Origin) -> bool:
+        """Remember a line. Did the source have it in addition to another with this version?"""
+        version, run = event.version, self._versions
+        self.is_split |= event.partition != self._first_partition
+        if version >= run.stop:
+            self._versions = range(run.start if version == run.stop else version, version + 1)
+            self._last_origin = origin
+        _, partition, offset = origin
+        _, last_partition, last_offset = self._last_origin
+        return version in run and (partition != last_partition or offset > last_offset)
 
 
 class _SavedAggregate(NamedTuple):
@@ -82,23 +113,20 @@ class _Topic:
         self._has_all_keys = True
         #: Why stored events could not be compared, if that has happened.
         self.read_failure: str | None = None
-        #: The last run of consecutive versions that the input has had for each aggregate.
-        self._input_versions: dict[bytes, range] = {}
-        self._first_input_partitions: dict[bytes, int | None] = {}
-        #: The aggregates whose lines go to more than one partition.
-        self.split_keys: set[bytes] = set()
+        self._copied: dict[bytes, _InputAggregate] = {}
 
-    def note_input(self, event: _Event) -> bool:
-        """Remember the version and partition of a line. Did an earlier line have this version?"""
-        key, version = event.key, event.version
-        if self._first_input_partitions.setdefault(key, event.partition) != event.partition:
-            self.split_keys.add(key)
-        run = self._input_versions.get(key)
-        if run is None or version > run.stop:
-            self._input_versions[key] = range(version, version + 1)
-        elif version == run.stop:
-            self._input_versions[key] = range(run.start, version + 1)
-        return run is not None and version in run
+    def note_input(self, event: _Event) -> tuple[bool, bool]:
+        """Remember a line. Did its source repeat this version, and did it split the aggregate?"""
+        if event.origin is None:
+            self._copied.pop(event.key, None)
+            return False, False
+        source_topic, _, _ = event.origin
+        aggregate = self._copied.get(event.key)
+        if aggregate is None or aggregate.source_topic != source_topic:
+            self._copied[event.key] = _InputAggregate(event, event.origin)
+            return False, False
+        is_repeat = aggregate.add(event, event.origin)
+        return is_repeat, aggregate.is_split
 
     async def refresh(self) -> None:
         """Forget the versions if another writer has added records since the last call."""
@@ -273,10 +301,10 @@ class EventChecker:
         conflict = None
         exempt_lines = set()
         for event, topic in sorted(events):
-            line, key, version, content, _, is_copied = event
-            is_copied_repeat = topic.note_input(event) and is_copied
+            line, key, version, content, _, _ = event
+            is_copied_repeat, is_split = topic.note_input(event)
             other = stored[topic].get((key, version))
-            if (is_copied_repeat and other != content) or (is_copied and key in topic.split_keys):
+            if (is_copied_repeat and other != content) or is_split:
                 exempt_lines.add(line)
             if other is None:
                 stored[topic][key, version] = content  # a later line can repeat the version
@@ -304,13 +332,13 @@ class EventChecker:
     async def _find_events(self, lines: _Lines) -> dict[_Topic, list[_Event]]:
         events = defaultdict(list)
         for line, item in lines.items():
-            value, key, name, partition, extras, offset = item or (b"", b"", None, None, None, None)
+            value, key, name, partition, extras, origin = item or (b"", b"", None, None, None, None)
             if not (key and name and extras and extras.aggregate_version > 0):
                 continue
             if topic := await self._find_topic(name):
                 content = value, extras.event_type, extras.schema_version or 1, extras.metadata
-                version, is_copied = extras.aggregate_version, offset is not None
-                events[topic].append(_Event(line, key, version, content, partition, is_copied))
+                version = extras.aggregate_version
+                events[topic].append(_Event(line, key, version, content, partition, origin))
         return events
 
     async def _renumber(self, topic: _Topic, events: list[_Event], lines: _Lines) -> list[_Event]:
@@ -322,10 +350,10 @@ class EventChecker:
             item, lines[line] = lines[line], None
             if line in renumbered:
                 assert item is not None
-                value, _, name, _, extras, offset = item
+                value, _, name, _, extras, origin = item
                 assert extras is not None
                 extras = replace(extras, aggregate_version=renumbered[line].version)
-                lines[line] = value, key, name, renumberer.look_up(key).partition, extras, offset
+                lines[line] = value, key, name, renumberer.look_up(key).partition, extras, origin
         return list(renumbered.values())
 
     def print_summary(self, is_complete: bool) -> None:

@@ -76,6 +76,38 @@ def test_only_a_copy_of_a_log_can_have_a_lost_race(produce, cursus):
     assert result.err.startswith("error: line 2: aggregate ann of topic t has a different")
 
 
+def copied(topic, partition, offset, version, value):
+    line = {"topic": topic, "partition": partition, "offset": offset, "value": value}
+    return json.dumps(line | {"key": "cart", "aggregate_version": version}).encode() + b"\n"
+
+
+@pytest.mark.parametrize("chunk_bytes", [50, 1 << 16])
+@pytest.mark.parametrize(
+    ("source", "is_same_log"),
+    [
+        (("eu", 0, 6), True),
+        (("eu", 1, 0), True),
+        (("eu", 0, 5), False),
+        (("eu", 0, 4), False),
+        (("us", 0, 6), False),
+        (("us", 1, 6), False),
+    ],
+)
+def test_only_one_log_can_have_had_both_events(
+    produce, cursus, monkeypatch, chunk_bytes, source, is_same_log
+):
+    monkeypatch.setattr(cli_input, "_CHUNK_BYTES", chunk_bytes)
+    both = copied("eu", 0, 5, 1, "a") + copied(*source, 1, "b")
+    result = cursus("produce", "t", "--jsonl", "--partition=0", stdin=both)
+    assert (result.status, consumed(cursus)) == ((0, ["a", "b"]) if is_same_log else (1, ["a"]))
+
+
+def test_two_logs_cannot_split_an_aggregate(broker, cursus):
+    cursus("topic", "create", "t", "--event-sourcing=true", "--partitions=2")
+    both = copied("eu", 0, 0, 1, "a") + copied("us", 1, 0, 1, "a")
+    assert (cursus("produce", "t", "--jsonl", stdin=both).status, consumed(cursus)) == (1, ["a"])
+
+
 def test_an_identical_line_is_no_lost_race(produce):
     result = produce("ann 1 a", "ann 1 a", "ann 2 b")
     assert result.status == 0

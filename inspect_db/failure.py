@@ -12,6 +12,9 @@ class Failure(Exception):
     names with unsafe characters, which are escaped when the message is printed.
     """
 
+    #: A list that is printed below the message, with a line for each item.
+    items: tuple[str, ...] = ()
+
     @classmethod
     def of(cls, error: LogDirectoryError) -> Self:
         """Explain why a log directory cannot be examined. Suggest another directory if possible."""

@@ -53,6 +53,13 @@ def print_message(text: str) -> None:
     print_wrapped(safe_text(text), err=True)
 
 
+def print_error(text: str, *items: str) -> None:
+    """Print an error, and below it a line for each of the ``items``."""
+    print_message(f"error: {text}")
+    for item in items:
+        print_message(f"- {item}")
+
+
 def print_sentences(lines: Iterable[str]) -> None:
     """Print text for the user on stdout. Each line is escaped, and keeps its indentation."""
     for line in lines:

@@ -12,7 +12,7 @@ from cursus.backup.repair import report
 from cursus.backup.repair.run import Request, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
-from cursus.cli.output import print_message, print_sentences
+from cursus.cli.output import print_error, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
 from cursus.replay.startup_config import STARTUP_KEYS
@@ -103,8 +103,8 @@ def repair(
         sys.exit(_GAPS_REMAIN)
 
 
-def _fail(text: str) -> NoReturn:
-    print_message(f"error: {text}")
+def _fail(text: str, *items: str) -> NoReturn:
+    print_error(text, *items)
     sys.exit(_FAILED)
 
 
@@ -126,7 +126,7 @@ def _build_request(
         try:
             loaded = load_to_predict(config, uses=uses)
         except ConfigError as error:
-            _fail(str(error))
+            _fail(*error.args)
         for warning in loaded.warnings:
             print_message(f"warning: {warning}")
         settings, config = dict(loaded.explicit), os.path.abspath(config)

@@ -11,7 +11,7 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
-from cursus.cli.output import discard_stdout, print_message, print_sentences
+from cursus.cli.output import discard_stdout, print_error, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.identity import is_inside
@@ -117,7 +117,8 @@ def _load_config(file: str) -> Config:
     try:
         loaded = load_to_predict(file, uses=(*STARTUP_KEYS, *RETENTION_KEYS))
     except ConfigError as error:
-        raise ReplaceError(str(error)) from None
+        print_error(*error.args)
+        sys.exit(_FAILED)
     for warning in loaded.warnings:
         print_message(f"warning: {warning}")
     return loaded.config

@@ -5,9 +5,14 @@ Source: docs/spec/broker.md, sections 6.4 and 6.5.
 
 import ipaddress
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from cursus.settings.table import EVERY_INTERFACE
+
+#: The settings that turn a protection on, each with the switch of that protection.
+SWITCHES: Final = frozendict(
+    sasl_users="enable_sasl", tls_key_path="use_tls", tls_cert_path="use_tls"
+)
 
 
 def is_loopback(host: str) -> bool:
@@ -20,17 +25,14 @@ def is_loopback(host: str) -> bool:
 
 def find_implied_switches(values: Mapping[str, Any]) -> dict[str, str]:
     """Return each switch that is not set, but is on because of another setting, with that key."""
-    causes = (
-        ("enable_sasl", "sasl_users"),
-        ("use_tls", "tls_key_path"),
-        ("use_tls", "tls_cert_path"),
-    )
-    return {switch: key for switch, key in causes if values.get(key) and switch not in values}
+    return {
+        switch: key for key, switch in SWITCHES.items() if values.get(key) and switch not in values
+    }
 
 
 def opens_access(key: str, old: Any, new: Any) -> bool:
     """Would the ``new`` value of a setting admit clients that the ``old`` one keeps out?"""
-    if key in {"enable_sasl", "use_tls"}:
+    if key in SWITCHES or key in SWITCHES.values():
         return bool(old and not new)
     if key in {"host", "monitoring_host"}:
         return old != new and old not in EVERY_INTERFACE and not is_loopback(new)

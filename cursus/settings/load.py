@@ -88,11 +88,10 @@ def load_to_predict(
     if not loaded.problems:
         return loaded
     if strict or any(key in uses for problem in loaded.problems for key in problem.keys):
-        raise ConfigError(f"{REJECTED}: {_format_problems(loaded.problems)}")
-    warning = (
-        f"{REJECTED}, so only its valid settings are used: {_format_problems(loaded.problems)}"
-    )
-    return replace(loaded, warnings=(warning, *loaded.warnings))
+        raise _build_error(loaded.problems, prefix=f"{REJECTED}: ")
+    messages = (problem.message for problem in loaded.problems)
+    result = f"{REJECTED}, so only its valid settings are used"
+    return replace(loaded, warnings=(*messages, result, *loaded.warnings))
 
 
 def read_valid_settings(file: str) -> dict[str, Any]:
@@ -105,14 +104,15 @@ def read_valid_settings(file: str) -> dict[str, Any]:
 
 def _refuse_problems(loaded: LoadedConfig) -> LoadedConfig:
     if loaded.problems:
-        raise ConfigError(_format_problems(loaded.problems))
+        raise _build_error(loaded.problems)
     return loaded
 
 
-def _format_problems(problems: Sequence[Problem]) -> str:
+def _build_error(problems: Sequence[Problem], prefix: str = "") -> ConfigError:
     if len(problems) == 1:
-        return problems[0].message
-    return "\n- ".join([f"there are {len(problems)} problems:", *(it.message for it in problems)])
+        return ConfigError(prefix + problems[0].message)
+    heading = f"{prefix}there are {len(problems)} problems:"
+    return ConfigError(heading, *(problem.message for problem in problems))
 
 
 # -- the sources together ------------------------------------------------------------------
@@ -135,7 +135,43 @@ def _read_sources(
             others = [source[key] for source in (from_variables, from_file) if key in source]
             rivals = [other for other in others if not _means_the_same(key, option, other)]
             reader.problems.append(_describe_conflict(key, option, rivals))
+    reported = {key for problem in reader.problems for key in problem.keys}
+    for problem in (
+        *_check_switches(given, (from_options, from_file, from_variables)),
+        *_check_empty_protections(given),
+    ):
+        if reported.isdisjoint(problem.keys):
+            reader.problems.append(problem)
     return given
+
+
+def _check_switches(
+    given: Mapping[str, Given], sources: Sequence[Mapping[str, Given]]
+) -> Iterator[Problem]:
+    """Only the source that has the users or the certificate can leave them unused."""
+    for source in sources:
+        values = {key: it.value for key, it in source.items()}
+        for switch, cause in access.find_implied_switches(values).items():
+            if switch not in given or given[switch].value:
+                continue
+            off = [other[switch] for other in sources if switch in other]
+            yield Problem(
+                f"{switch}: {_state(switch, off)}, but the {source[cause].source} sets {cause}, "
+                f"which turns it on. To keep the protection, {_withdraw(switch, off)}. "
+                f"To give it up, set {switch} to false in the same place as {cause}",
+                (switch,),
+            )
+
+
+def _check_empty_protections(given: Mapping[str, Given]) -> Iterator[Problem]:
+    """A failed template or an unset shell variable must not leave logins or TLS off."""
+    for key, switch in access.SWITCHES.items():
+        if key in given and not given[key].value and switch not in given:
+            yield Problem(
+                f"{key} is empty ({given[key].source}). Give it a value, or write "
+                f"`{switch}: false` to run without this protection",
+                (key, switch),
+            )
 
 
 def _means_the_same(key: str, first: Given, second: Given) -> bool:
@@ -146,23 +182,40 @@ def _means_the_same(key: str, first: Given, second: Given) -> bool:
 
 
 def _describe_conflict(key: str, first: Given, rivals: Sequence[Given]) -> Problem:
-    def state(given: Given) -> str:
-        shown = str(given.value).lower() if isinstance(given.value, bool) else repr(given.value)
-        return f"the {given.source} says {REDACTED if key == 'sasl_users' else shown}"
+    without_first, without_rivals = _withdraw(key, [first]), _withdraw(key, rivals)
+    protect = "To keep the protection, {}. To give it up, make them agree"
+    if any(access.opens_access(key, rival.value, first.value) for rival in rivals):
+        advice = protect.format(without_first)
+    elif any(access.opens_access(key, first.value, rival.value) for rival in rivals):
+        advice = protect.format(without_rivals)
+    else:
+        advice = f"Make them agree, or {without_first}, or {without_rivals}"
+    return Problem(f"{key}: {_state(key, [first])}, but {_state(key, rivals)}. {advice}", (key,))
 
-    def withdraw(given: Given) -> str:
-        if given.source.startswith("file"):
+
+def _state(key: str, sources: Sequence[Given]) -> str:
+    """Say which value each of the sources has for a setting."""
+
+    def show(value: object) -> str:
+        if key == "sasl_users":
+            return REDACTED
+        return str(value).lower() if isinstance(value, bool) else repr(value)
+
+    return " and ".join(f"the {it.source} says {show(it.value)}" for it in sources)
+
+
+def _withdraw(key: str, sources: Sequence[Given]) -> str:
+    """Say how to take a setting out of each of the sources."""
+
+    def advise(source: str) -> str:
+        if source.startswith("file"):
             # A service that shares the file would start without its data if log_dir were removed.
             return f"use a copy of the file without {key}"
-        if given.source.startswith("variable"):
-            return f"make the {given.source} empty"  # a container cannot unset that of its image
+        if source.startswith("variable"):
+            return f"make the {source} empty"  # a container cannot unset that of its image
         return "leave out the option"
 
-    return Problem(
-        f"{key}: {state(first)}, but {' and '.join(map(state, rivals))}. Make them agree, or "
-        f"{withdraw(first)}, or {' and '.join(map(withdraw, rivals))}",
-        (key,),
-    )
+    return " and ".join(advise(it.source) for it in sources)
 
 
 # -- the settings together -----------------------------------------------------------------
@@ -177,6 +230,7 @@ def _assemble(
     for switch, cause in access.find_implied_switches(values).items():
         values[switch], sources[switch] = True, sources[cause]
     config = _reconcile(Config(**values))
+    reader.judge_unknown_variables(config)
     mismatches = [
         *_check_access(config, sources, sees_all_users=sees_all_users),
         *_check_ports(config),

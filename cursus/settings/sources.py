@@ -13,17 +13,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from cursus.console.display import safe_text
-from cursus.settings import document, keys, lookalikes
-from cursus.settings.table import SETTINGS, VARIABLES, VARIABLES_WITHOUT_EFFECT, ConfigError
+from cursus.settings import access, document, keys, lookalikes
+from cursus.settings.table import SETTINGS, VARIABLES, Config, ConfigError
 from cursus.settings.values import error_context, from_node, from_text, parse_boolean
 
 #: The settings that name a file or a directory.
 PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path", "backup_series_dir")
-_CLUSTER_VARIABLES: Final = (
-    "ENABLE_DISTRIBUTION",
-    "ENABLED_DISTRIBUTION",
-    "DISTRIBUTION_ENABLED",
-)
 #: Kubernetes sets BROKER_PORT=tcp://10.0.0.1:9000 for a service named broker.
 _SERVICE_LINK: Final = re.compile("(tcp|udp|sctp)://")
 
@@ -48,6 +43,7 @@ class Reader:
 
     problems: list[Problem] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    _unknown_variables: dict[str, str] = field(default_factory=dict, repr=False)
 
     def read_options(self, options: Mapping[str, str]) -> dict[str, Given]:
         """Read the text of each option, by the key of its setting."""
@@ -62,7 +58,7 @@ class Reader:
         """Read a file. Raises :class:`ConfigError` if it is not a mapping of settings."""
         root = _read_document(path)
         with error_context(path):
-            entries = list(keys.find_entries(root.as_mapping("settings by name")))
+            entries = keys.list_entries(root.as_mapping("settings by name"))
         is_empty_on_purpose = root.value == {} or path == os.devnull
         if not entries and not is_empty_on_purpose:
             # This is how a file looks while it is written, and after a failed template or mount.
@@ -97,16 +93,33 @@ class Reader:
             source = f"variable {name}"
             if setting := VARIABLES.get(name):
                 with self._noting_problem(source, setting.key):
-                    found[setting.key] = self._accept(setting.key, from_text(setting, text), source)
-            elif name in _CLUSTER_VARIABLES:
+                    value = from_text(setting, text)
+                    if setting.key in access.SWITCHES and not value:
+                        raise ConfigError(
+                            "the value is blank; fill it, or unset it to use a file's"
+                        )
+                    found[setting.key] = self._accept(setting.key, value, source)
+            elif lookalikes.CLUSTER_SWITCH.fullmatch(name.upper()):
                 with self._noting_problem(source, keys.CLUSTER_MODE_KEY):
                     _refuse_cluster(text)
-            elif name in VARIABLES_WITHOUT_EFFECT:
-                self.warnings.append(f"{name} has no effect in this broker")
-            elif key := lookalikes.find_by_variable(name):
-                advice = f"did you mean {SETTINGS[key].variable}? If not, unset it for the broker"
-                self.problems.append(Problem(f"{source} is not a setting; {advice}", (key,)))
+            else:
+                self._unknown_variables[name] = text
         return found
+
+    def judge_unknown_variables(self, config: Config) -> None:
+        """Note the variables that look like settings. ``config`` is the result without them.
+
+        The environment is shared with other programs, so only a danger prevents the start.
+        """
+        for name, text in self._unknown_variables.items():
+            ignored = f"{name} has no effect in this broker"
+            if key := lookalikes.find_by_variable(name):
+                ignored += f"; did you mean {SETTINGS[key].variable}?"
+            if key and lookalikes.is_dangerous_to_ignore(name, text, config):
+                danger = "Ignoring it could open access or delete records, so rename or unset it"
+                self.problems.append(Problem(f"variable {ignored} {danger}", (key,)))
+            elif key or lookalikes.has_no_effect(name):
+                self.warnings.append(ignored)
 
     def read_arguments(self, arguments: Mapping[str, object]) -> dict[str, Given]:
         """Read settings that a program gives by their exact keys, with values as in a file."""

@@ -31,6 +31,8 @@ from cursus.settings.table import (
 )
 
 PERMISSIONS: Final = ("admin", "topic.read", "topic.write", "group", "transaction", "*")
+#: How a shell, Kubernetes and template engines write a value that is still to be filled in.
+_PLACEHOLDER: Final = re.compile(r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}")
 
 #: Shorter units are left out, because "60m" may mean months, and would then delete records early.
 _RETENTION_UNITS: Final = {name: ms for name, ms in DURATIONS.items() if ms >= DURATIONS["hour"]}
@@ -189,6 +191,11 @@ def _build_user(principal: str, token: str, permissions: Sequence[str]) -> User:
         raise ConfigError("a user has no principal")
     if not token.strip():
         raise ConfigError("a user has no token; write one, in quotes if it begins with # or &")
+    if _PLACEHOLDER.fullmatch(token.strip()):
+        raise ConfigError(
+            "a token is a placeholder such as ${NAME}, which the broker does not expand, and "
+            "anybody could guess; write the secret itself"
+        )
     names = [item.strip().lower() for item in permissions]
     if not names:
         raise ConfigError(f"the user {principal!r} has no permissions")

@@ -204,7 +204,7 @@ def format_address_options(settings: Mapping[str, Any]) -> AddressOptions:
 
 def _format_host(settings: Mapping[str, Any], key: str) -> str:
     host = str(settings.get(key) or "")
-    if host in EVERY_INTERFACE:
+    if not host or host in EVERY_INTERFACE:
         return "localhost"
     return f"[{host}]" if ":" in host else host
 

@@ -57,7 +57,7 @@ def test_an_empty_path_is_rejected(cursus, started, option, value):
         ("--log-dir=--port --port 1", {"log_dir": "--port", "broker_port": 1}),
         ("--log-dir -", {"log_dir": "-"}),
         ("--config -a.yaml", {"log_dir": "from-file"}),
-        ("--host '' --enable-sasl=no --tls-cert=", {"host": "", "tls_cert_path": ""}),
+        ("--tls=no --tls-cert=", {"use_tls": False, "tls_cert_path": ""}),
         ("--enable-idempotence", {"enable_idempotence": True}),
         ("--enable-idempotence --port 1", {"enable_idempotence": True, "broker_port": 1}),
         ("--exporter false", {"enable_exporter": False}),

@@ -19,8 +19,6 @@ _SPECIAL = {
     "log_format": ("json", "text"),
     "host": ("10.0.0.1", "127.0.0.2"),
     "monitoring_host": ("10.0.0.1", "127.0.0.2"),
-    "use_tls": ("false", "true"),
-    "enable_sasl": ("false", "true"),
     "log_index_size_bytes": ("2000000", "3000000"),
 }
 #: What other settings depend on: times, numbers of connections, files and users.
@@ -32,6 +30,8 @@ PREREQUISITES = {
     "sasl_users": "somebody:token:group",
 }
 SIMPLE = [s for s in SETTINGS.values() if s.key != "static_consumer_groups"]
+#: The switches have stricter rules, which tests/settings/test_access.py covers.
+OVERRIDABLE = [s for s in SIMPLE if s.key not in {"use_tls", "enable_sasl"}]
 
 
 def sample_texts(setting: Setting) -> tuple[str, str]:
@@ -51,7 +51,7 @@ def load_value_and_source(key: str, **sources: Any) -> tuple[Any, str]:
     return getattr(loaded.config, key), loaded.sources[key]
 
 
-@pytest.mark.parametrize("setting", SIMPLE, ids=lambda setting: setting.key)
+@pytest.mark.parametrize("setting", OVERRIDABLE, ids=lambda setting: setting.key)
 def test_a_variable_beats_the_file_and_an_option_must_agree(
     setting: Setting, tmp_path: Path
 ) -> None:

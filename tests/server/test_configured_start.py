@@ -15,10 +15,12 @@ from click.testing import CliRunner
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
+from cursus.cli.repair import repair
+from cursus.cli.replace import replace
 from cursus.formats.record import Record
 from cursus.settings.table import ConfigError
 from cursus.storage.log_settings import LogSettings
-from inspect_db.cli import findings, verdict
+from inspect_db.cli import findings, program, verdict
 from inspect_db.failure import Failure
 from server.process_help import get, is_open, run_process
 
@@ -63,7 +65,10 @@ VALUES = {
     "enabled_distribution": ([False, "no"], True),
     "enable_sasl": (["off"], "maybe"),
     "log_level": (["info"], "loud"),
-    "tls": ([{"cert_path": None}], {"enable": "on", "cert_path": "none", "key_path": "none"}),
+    "tls": (
+        [{"enable": False, "cert_path": None}],
+        {"enable": "on", "cert_path": "none", "key_path": "none"},
+    ),
     "static_consumer_groups": (
         [[{"name": "g", "topics": [t, "t1"], "topic_partitions": {t: 2}}] for t in ("t0", "gone")],
         [{"topic_partitions": {"t0": "three"}}],
@@ -121,6 +126,26 @@ def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
     (tmp_path / "c.yaml").write_text(text)
     with pytest.raises(Failure, match="a broker does not start with this configuration"):
         run_verdict(tmp_path, "--config", tmp_path / "c.yaml")
+
+
+def test_the_verdict_prints_a_line_for_each_mistake(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a\nb.yaml").write_text("log_dirs: a\nmax_topic: 1")
+    assert program.run(["verdict", ".", "--config", "a\nb.yaml"]) == 1
+    assert capsys.readouterr().err.splitlines() == [
+        "error: a broker does not start with this configuration: there are 2 problems:",
+        r"- a\nb.yaml: log_dirs is not a setting; did you mean log_dir?",
+        r"- a\nb.yaml: max_topic is not a setting; did you mean max_topics?",
+    ]
+
+
+@pytest.mark.parametrize(("command", "source"), [(repair, "--from"), (replace, "--with")])
+@pytest.mark.parametrize(("key", "begins"), [("max_topic", "- "), ("log_levl", "warning: ")])
+def test_repair_and_replace_print_a_line_for_each_mistake(tmp_path, command, source, key, begins):
+    (file := tmp_path / "c.yaml").write_text(f"{key}: 1\ncolour: blue")
+    paths = {"--log-dir": "logs", source: "backup", "--archive": "archive", "--config": "c.yaml"}
+    done = CliRunner().invoke(command, [f"{it}={tmp_path / name}" for it, name in paths.items()])
+    assert f"?\n{begins}{file}: colour is not a setting" in done.stderr
 
 
 def test_the_verdict_allows_for_users_in_a_variable_but_a_broker_needs_them(tmp_path, capsys):

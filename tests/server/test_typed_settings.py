@@ -33,7 +33,9 @@ def load_text(tmp_path):
         ('{"log.retention.bytes": 9.007199254740993e15}', {"log_retention_bytes": 2**53 + 1}),
         ("max_topics: 010\nmax_partitions: 1_000", {"max_topics": 10, "max_partitions": 1000}),
         ("log_cleanup_policy: [Compact, delete]", {"log_cleanup_policy": "delete,compact"}),
-        ("tls_cert_path:\nenabled_distribution: off\n---\n", {}),
+        ("use_tls: no\ntls_cert_path:\nenabled_distribution: off\n---\n", {}),
+        ("x-log-dir: &d /data\nlog_dir: *d", {"log_dir": "/data"}),
+        ("disk: &d /data\nlog_dir: *d", {"log_dir": "/data"}),
         ("log_dir: 2026-01-01", {"log_dir": "2026-01-01"}),
         (
             "x: &x {log_retention_hours: 5, max_topics: 2}\ny: &y {max_topics: 3}\n"
@@ -57,7 +59,7 @@ def test_a_file_means_what_was_typed(load_text, text, meant):
     assert (loaded.config, loaded.warnings) == (Config(**meant, max_stream_connections=984), ())
 
 
-@pytest.mark.parametrize("token", ["0123", "1e5", "no", "12:30", "2026-13-45"])
+@pytest.mark.parametrize("token", ["0123", "1e5", "no", "12:30", "2026-13-45", "$ecret", "a${b}"])
 def test_a_token_keeps_its_text(load_text, token):
     assert load_text(USER % token).config.sasl_users[0].token == token
 
@@ -88,6 +90,9 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(load_text, word):
         ("listeners: PLAINTEXT://:9092", "did you mean host"),
         ("max_topics:", "max_topics: the value is missing"),
         ("x: &x /data\nlog_dirs: *x", "log_dirs is not a setting"),
+        ("log_dirs: &d /data\nbackup_series_dir: *d", "log_dirs is not .* mean log_dir"),
+        ("tls_cert: a.pem", "did you mean tls_cert_path"),
+        ("tls: {key: a.key}", "did you mean tls_key_path"),
         ("x: &x {colour: blue}\nbroker: *x", "broker.colour is not a setting"),
         ("static_consumer_groups: [{name: g, topic: a}]", "topic is not one of name, topics"),
         (USER % "t" + "    permission: [admin]", "permission is not one of"),
@@ -114,6 +119,10 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(load_text, word):
         (USER % "#s3cret", "no token"),
         (USER % "[s3cret]", "token: a single value"),
         ("sasl_users: [{principal: a, token: b,s3cret, permissions: [admin]}]", "comma"),
+        ("sasl_users: [{principal: a, token: b, s3cret: x}]", "a key is not one of.*comma"),
+        ("sasl_user:\n  ann:s3cret:admin: x", "sasl_user.ann:… is not a setting"),
+        (USER % "${s3cret}", "token is a placeholder"),
+        (USER % "'{{ s3cret }}'", "token is a placeholder"),
     ],
 )
 def test_a_file_is_refused_with_the_cause_and_without_its_token(load_text, text, cause):
@@ -128,6 +137,7 @@ def test_a_file_is_refused_with_the_cause_and_without_its_token(load_text, text,
         *("ENABLE_SASL=ja", "USE_TLS=required", "ENABLE_DISTRIBUTION=true"),
         *("LOG_RETENTION_HOURS=1m", "LOG_RETENTION_BYTES=5G", "LOG_CLEANUP_POLICY=compacted"),
         *("SASL_USERS=ann:a:s3cret:admin", "SASL_USERS=ann:admin:s3cret"),
+        *("SASL_USERS=ann:${s3cret}:admin", "SASL_USERS=ann:$(s3cret):admin"),
     ],
 )
 def test_a_guarding_variable_is_never_ignored(given):

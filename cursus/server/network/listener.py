@@ -24,16 +24,16 @@ _FIRST_RETRY_SECONDS: Final = 0.005
 _MAX_RETRY_SECONDS: Final = 1.0
 _HANDSHAKE_SECONDS: Final = 30.0
 _BACKLOG: Final = 1024
-_BOTH_FAMILIES: Final = ("", "::")
+_BOTH_FAMILIES: Final = "::"
 
 
 def bind(port: int, host: str) -> socket.socket:
-    """Create a socket that listens on ``host``. ``""`` and ``::`` are all interfaces, IPv4 too.
+    """Create a socket that listens on ``host``. ``::`` is every interface, IPv4 too.
 
     Raises ``OSError``.
     """
     family, address = _resolve_address(port, host)
-    dualstack = family == socket.AF_INET6 and host in _BOTH_FAMILIES
+    dualstack = host == _BOTH_FAMILIES
     listener = socket.create_server(
         address, family=family, backlog=_BACKLOG, dualstack_ipv6=dualstack
     )
@@ -48,13 +48,11 @@ def check_port(port: int, host: str) -> None:
         # These are the options that ``create_server`` sets.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host not in _BOTH_FAMILIES)
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != _BOTH_FAMILIES)
         probe.bind(address)
 
 
 def _resolve_address(port: int, host: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
-    if not host:
-        return socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET, ("", port)
     # A name such as localhost has several addresses. Prefer IPv4, which more clients can reach.
     addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     ipv4_addresses = [info for info in addresses if info[0] == socket.AF_INET]

@@ -12,14 +12,18 @@ class Failure(Exception):
     names with unsafe characters, which are escaped when the message is printed.
     """
 
-    #: A list that is printed below the message, with a line for each item.
-    items: tuple[str, ...] = ()
-
     @classmethod
     def of(cls, error: LogDirectoryError) -> Self:
         """Explain why a log directory cannot be examined. Suggest another directory if possible."""
         hint = f" to {error.target}; pass that directory instead" if error.target else ""
         return cls(f"{error}{hint}")
+
+
+class ListedFailure(Failure):
+    """The first argument is the message. Each other one is printed on a line below it."""
+
+    def __str__(self) -> str:
+        return "\n- ".join(self.args)
 
 
 class MachineFailure(Failure):

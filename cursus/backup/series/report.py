@@ -109,6 +109,14 @@ def format_way_back(keep: int | None, command: str | None) -> Iterator[str]:
     yield f"To see what the backup has, and how to save it, run: {command}"
 
 
+def format_excess(key: str, actual: int, configured: int) -> str:
+    """Say that the broker keeps less than the settings of the command ask for."""
+    return (
+        f"The broker runs with {key}: {actual}, but the settings have {configured}, so what it "
+        "deletes earlier counts as lost. Correct the value that is wrong."
+    )
+
+
 def format_raised_limits(earlier: Mapping[str, int]) -> str:
     """Say that a comparison has assumed a retention which is no longer set."""
     limits = " and ".join(f"{key}: {value}" for key, value in earlier.items())

@@ -3,9 +3,12 @@
 If records expire in the morning and the retention is raised at noon, the night's settings cannot
 explain why they are gone. So a comparison assumes the strictest limits since its backup was made.
 
-A running broker reports its limits. For a stopped one, only the command's settings have them.
+A running broker reports its limits. For a stopped one, only the command's settings have them. A
+broker that deletes more than those settings permit may have been started by mistake, so its limit
+explains no loss.
 """
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -26,7 +29,21 @@ def select_limits(settings: Mapping[str, Any]) -> Limits:
 
 
 def find_corrections(settings: Mapping[str, Any], reported: channel.Limits | None) -> Limits:
-    """Return the limits in which a running broker differs from these settings."""
+    """Return the limits of a running broker that replace those of these settings."""
+    differences = _find_differences(settings, reported)
+    return dict(differences.items() - find_excesses(settings, reported).items())
+
+
+def find_excesses(settings: Mapping[str, Any], reported: channel.Limits | None) -> Limits:
+    """Return the limits with which a running broker keeps less than these settings ask for."""
+    return {
+        key: value
+        for key, value in _find_differences(settings, reported).items()
+        if key in settings and _amount_kept(value) < _amount_kept(settings[key])
+    }
+
+
+def _find_differences(settings: Mapping[str, Any], reported: channel.Limits | None) -> Limits:
     if reported is None:
         return {}
     actual = {
@@ -34,6 +51,10 @@ def find_corrections(settings: Mapping[str, Any], reported: channel.Limits | Non
         "log_retention_bytes": reported.retention_bytes,
     }
     return dict(actual.items() - select_limits(settings).items())
+
+
+def _amount_kept(limit: int) -> float:
+    return limit if limit > 0 else math.inf
 
 
 def find_stricter_limits(settings: Mapping[str, Any], earlier: Iterable[Limits]) -> Limits:

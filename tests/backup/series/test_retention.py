@@ -50,8 +50,33 @@ def test_what_has_expired_before_an_upgrade_is_no_loss(nights, shop):
 
 
 def test_the_command_need_not_know_the_retention_of_a_running_broker(nights, shop):
-    keeps_all = {"LOG_RETENTION_HOURS": "-1"}
-    assert nights.run(environment=keeps_all) == "good", nights.output
+    assert nights.run(environment={"LOG_RETENTION_HOURS": "-1"}) == "good", nights.output
     shop.work()
     with BrokerProcess(nights.log_dir, log_retention_hours=168):
-        assert nights.run(environment=keeps_all) == "good", nights.output
+        assert nights.run() == "good", nights.output
+
+
+@pytest.mark.parametrize("hours", ["-1", "720"])
+def test_a_broker_that_deletes_more_than_the_settings_permit_is_noticed(nights, shop, hours):
+    settings = {"LOG_RETENTION_HOURS": hours}
+    assert nights.run(environment=settings) == "good", nights.output
+    shop.work()
+    with BrokerProcess(nights.log_dir, log_retention_hours=168):
+        assert nights.run(environment=settings) == "suspect", nights.output
+    output = " ".join(nights.output.split())
+    assert f"runs with log_retention_hours: 168, but the settings have {hours}" in output
+
+
+def test_a_stricter_broker_is_named_before_it_has_deleted_anything(nights, shop):
+    with BrokerProcess(nights.log_dir, log_retention_bytes=1 << 30):
+        assert nights.run(environment={"LOG_RETENTION_BYTES": "-1"}) == "good", nights.output
+    assert "runs with log_retention_bytes: 1073741824" in " ".join(nights.output.split())
+
+
+def test_a_limit_that_the_broker_lacks_explains_no_loss(nights, shop):
+    settings = {"LOG_RETENTION_HOURS": "168"}
+    with BrokerProcess(nights.log_dir):
+        assert nights.run(environment=settings) == "good", nights.output
+    shop.remove("rides", 0)
+    with BrokerProcess(nights.log_dir):
+        assert nights.run(environment=settings) == "suspect"

@@ -20,6 +20,7 @@ Source: docs/spec/consumer-metadata.md, section 7.1; docs/spec/README.md, decisi
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 
 from cursus import layout
@@ -54,7 +55,7 @@ class GroupSteps:
     ) -> None:
         #: The reason why the internal topic did not get more partitions, or ``None``. Commits still
         #: work.
-        self.growth_warning: str | None = None
+        self.internal_topic_warning: str | None = None
         #: Returns the number of members of a group. A topic cannot be deleted while its groups have
         #: members.
         self.count_members: Callable[[str], int] = lambda _: 0
@@ -84,6 +85,7 @@ class GroupSteps:
         state, available = self._groups.get(group), self._count_partitions(topic)
         if state is not None and state.topic == topic:
             if state.partition_count < partition_count <= available:
+                await self._save_uncertain_manifest()
                 await self._grow(state, partition_count)
                 return True
             if 0 < partition_count < state.partition_count <= available:
@@ -129,33 +131,44 @@ class GroupSteps:
 
         A failure is only logged and kept in :attr:`failed_growths`, because the topic has grown.
         """
-        # The groups grow together, so that their registrations share the fsyncs.
-        attempts = []
+        too_small = []
         for name in groups:
             reported = self.failed_growths.pop(name, None)
             state = self._groups.get(name)
             if state is not None and state.partition_count < self._count_partitions(state.topic):
-                attempts.append(start_task(self._try_to_grow(state, reported)))
-        await asyncio.gather(*attempts)
+                too_small.append((state, reported))
+        if too_small:
+            await self._save_uncertain_manifest()
+        # The groups grow together, so that their registrations share the fsyncs.
+        await asyncio.gather(*(start_task(self._try_to_grow(*it)) for it in too_small))
+
+    async def _save_uncertain_manifest(self) -> None:
+        """Save the manifest again if it may not be durable. If that fails, no group can grow."""
+        if self._manifest.durability_warning is not None:
+            with suppress(StoreError):  # the manifest has logged it, and keeps its warning
+                await self._steps.run_file_job(self._manifest.save)
 
     async def _try_to_grow(self, state: GroupState, reported: str | None) -> None:
         """Grow a group. Log the reason of a failure, unless it is the one last ``reported``."""
+        partition_count = self._count_partitions(state.topic)
         try:
-            await self._grow(state, self._count_partitions(state.topic))
+            await self._grow(state, partition_count)
         except (StoreError, FormatError) as error:
             self.failed_growths[state.name] = error.message
             if error.message != reported:
                 log.warning(
-                    "group %r does not read the added partitions of topic %r yet, and the broker "
-                    "will try again: %s",
+                    "group %r does not read the added partitions of topic %r yet: %s. A broker "
+                    "tries again. In an engine without upkeep, register the group with %d "
+                    "partitions",
                     state.name,
                     state.topic,
                     error.message,
+                    partition_count,
                 )
 
     async def _grow(self, state: GroupState, partition_count: int) -> None:
         """Register a group again, as the module's docstring describes."""
-        group = state.name
+        group, old_count = state.name, state.partition_count
         self._topics.refuse_if_marked(state.topic)
         self._groups.refuse_if_marked(group)
         if (warning := self._manifest.durability_warning) is not None:
@@ -167,15 +180,21 @@ class GroupSteps:
         try:
             await self.transactions.finish_all(self._journal.find_committing_ids({group}))
             await self._journal.make_durable()
-            if ids := self._journal.find_committing_ids({group}):
-                text = f'the commit of transaction "{ids[0]}" is decided, but not finished'
-                raise StoreError("group_referenced", text, transactional_id=ids[0])
+            self.refuse_if_committing("group_referenced", layout.INTERNAL_TOPIC, {group})
             record = await self._groups.build_growth(group, partition_count)
             await self._groups.write_lifecycle_record(record)
             self.on_growth(state)
         finally:
             self._groups.unmark(group, refusal)
             self.growing.pop(group).set_result(None)
+        log.info(
+            "group %r has grown from %d to %d partitions of topic %r, "
+            "and reads the added ones from their beginning",
+            group,
+            old_count,
+            partition_count,
+            state.topic,
+        )
 
     async def delete(self, group: str, active_members: int) -> bool:
         """Delete a group. Return False if it does not exist."""
@@ -200,7 +219,7 @@ class GroupSteps:
     async def grow_internal_topic_if_needed(self) -> None:
         """Add partitions to the internal topic if there are enough groups.
 
-        A failure is only logged and kept in :attr:`growth_warning`.
+        A failure is only logged and kept in :attr:`internal_topic_warning`.
         """
         wanted = self._groups.wanted_partitions
         if wanted <= self._groups.partitions:
@@ -211,24 +230,24 @@ class GroupSteps:
             )
         except (StoreError, FormatError, OSError) as error:
             cause = reason(error) if isinstance(error, OSError) else error.message
-            self.growth_warning = f"{layout.INTERNAL_TOPIC} did not grow: {cause}"
-            log.warning("%s", self.growth_warning)
+            self.internal_topic_warning = f"{layout.INTERNAL_TOPIC} did not grow: {cause}"
+            log.warning("%s", self.internal_topic_warning)
             return
-        self.growth_warning = None
+        self.internal_topic_warning = None
         self._topics.declare(change.definition)
         self._groups.partitions = change.definition.partitions
 
     def refuse_if_committing(self, code: str, path: str, groups: set[str]) -> None:
         """Raise an error if a decided commit has an offset for one of ``groups``.
 
-        The commit could not be completed without the group.
+        The commit could not be completed without the group, or in its next epoch.
         """
         ids = self._journal.find_committing_ids(groups)
         if ids:
             raise StoreError(
                 code,
                 f'the commit of transaction "{ids[0]}" is decided, not finished, and has an '
-                "offset for a group that would be deleted",
+                "offset for a group that would be deleted or changed",
                 path=path,
                 transactional_id=ids[0],
             )

@@ -292,7 +292,7 @@ def test_registration_succeeds_if_the_internal_topic_cannot_grow(tmp_path: Path)
     recorder.fail_at = len(recorder.operations) + 3  # behind the registration and its checksum
     assert storage.register("t", "fiftieth", 1)
     assert recorder.failed
-    assert storage.storage.inner.lifecycle.group_steps.growth_warning is not None
+    assert storage.storage.inner.lifecycle.group_steps.internal_topic_warning is not None
     assert (storage.groups.partitions, len(storage.groups.states)) == (4, 50)
     assert storage.commit("fiftieth", "t", 0, 1)
     storage.restart()

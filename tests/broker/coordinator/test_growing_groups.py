@@ -1,6 +1,7 @@
 """A group grows with its topic, in the engine: with commits, transactions and failing writes."""
 
 import asyncio
+import logging
 from contextlib import closing
 from unittest.mock import patch
 
@@ -154,14 +155,32 @@ def test_a_refused_growth_is_logged_once_and_repeated(storage, caplog):
         grow(storage)
         storage.run(upkeep.retry_growths())
     (warning,) = (text for text in caplog.messages if "'g'" in text)
-    assert warning.endswith("will try again: the disk is full")
+    assert "yet: the disk is full. A broker tries again" in warning
     storage.commit("g", "t", 1, 1)
     assert describe(storage) == (1, 2, {0: 5, 1: 1}, 3)
     storage.run(upkeep.retry_growths())
     assert describe(storage) == (2, 4, {0: 5, 1: 1}, 3)
 
 
-def test_a_group_waits_until_the_growth_of_its_topic_is_durable(storage, recorder):
+def test_each_growth_is_logged(storage, caplog):
+    caplog.set_level(logging.INFO)
+    grow(storage)
+    assert [text for text in caplog.messages if "'g'" in text] == [
+        "group 'g' has grown from 2 to 4 partitions of topic 't', "
+        "and reads the added ones from their beginning"
+    ]
+
+
+def retry_in_the_upkeep(storage):
+    storage.run(Upkeep(storage.storage.inner, UpkeepSettings(), loop=None).retry_growths())
+
+
+def register_again(storage):
+    assert storage.storage.register_group("g", "t", 4)
+
+
+@pytest.mark.parametrize("retry", [retry_in_the_upkeep, register_again])
+def test_a_group_waits_until_the_growth_of_its_topic_is_durable(storage, recorder, retry):
     manifest = storage.storage.inner.lifecycle.manifest
     rename = manifest._files.rename
 
@@ -173,8 +192,8 @@ def test_a_group_waits_until_the_growth_of_its_topic_is_durable(storage, recorde
         grow(storage)
     assert manifest.durability_warning is not None
     assert describe(storage) == (1, 2, {0: 5}, 2)
-    grow(storage, partitions=5)
-    assert describe(storage) == (2, 5, {0: 5}, 2)
+    retry(storage)
+    assert describe(storage) == (2, 4, {0: 5}, 2)
 
 
 def test_a_growth_of_unknown_outcome_stops_the_commits(storage, recorder, tmp_path):

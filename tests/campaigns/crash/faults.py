@@ -165,7 +165,7 @@ class Expected:
             self.left.pop(operation.name, None)
         if isinstance(operation, Delete) and note is False:
             self._leave(operation, {UNDECLARED})
-        if storage.inner.lifecycle.group_steps.growth_warning is not None:
+        if storage.inner.lifecycle.group_steps.internal_topic_warning is not None:
             self._leave(operation, {OUT_OF_RANGE})
         self._warned(operation, before, storage)
 

@@ -488,13 +488,11 @@ def test_logs_that_are_moved_to_the_old_name_of_the_working_directory_are_lost(r
 @pytest.mark.parametrize(("log_dir", "change"), [("logs", leave_it), ("../logs", move_it_down)])
 def test_an_open_log_is_still_watched_while_its_path_leads_elsewhere(run, caplog, log_dir, change):
     logs = Path(log_dir).resolve()
-    # The free space cannot be measured at such a path.
-    settings = replace(SETTINGS, log=replace(SMALL, min_free_bytes=0, min_free_percent=0))
-    with store(log_dir, ManualMachine(), settings) as engine:
+    with store(log_dir, ManualMachine()) as engine:
         prepare(engine.storage)
         change(run)
+        engine.after(MINUTE)  # so the next write reads the free space again
         publish(engine.storage, 2)
-        engine.after(MINUTE)
         assert "another program" not in caplog.text
         (logs / LOG).unlink()
         with pytest.raises(StoreError, match="another program"):

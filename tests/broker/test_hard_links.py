@@ -7,7 +7,9 @@ import logging
 import os
 import shutil
 import subprocess
-from contextlib import suppress
+import threading
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from itertools import count
 from unittest.mock import ANY
 
@@ -24,6 +26,7 @@ from cursus.broker.settings import Settings
 from cursus.cli import storage as storage_cli
 from cursus.formats.record import Record
 from cursus.storage.disk.durable import Durable
+from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.in_place import open_to_change
 from cursus.storage.errors import StoreError
 
@@ -114,9 +117,53 @@ def test_a_broker_leaves_a_linked_copy_alone(logs, caplog):
 def test_a_separated_log_keeps_its_age(logs):
     os.utime(logs / ACTIVE, ns=(0, 1_700_000_000_123_456_789))
     linked = link_tree(logs)
-    read_payloads(logs)
+    open_to_change(Durable(), str(logs / ACTIVE)).close()
     assert not (logs / ACTIVE).samefile(linked / ACTIVE)
     assert (logs / ACTIVE).stat().st_mtime_ns == 1_700_000_000_123_456_789
+
+
+def list_separated(logs, linked):
+    return [name for name in read_files(linked) if not (logs / name).samefile(linked / name)]
+
+
+def test_a_start_and_reads_copy_nothing(logs):
+    before, linked = read_files(logs), link_tree(logs)
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        assert len(read_all(runtime.storage)) == 4
+        assert runtime.storage.aggregates("carts", 0).snapshot(b"ann") is not None
+        # The index and the keys of aggregates are built anew at their first use.
+        assert all("carts/partition_0/" in it for it in list_separated(logs, linked))
+        assert (logs / SNAPSHOTS).samefile(linked / SNAPSHOTS)
+        append(runtime.storage, version=2)
+    assert read_files(linked) == before
+    assert len(read_payloads(logs)) == 7
+
+
+def test_a_linked_log_is_synced_before_it_is_read(logs, monkeypatch):
+    link_tree(logs)
+    synced = []
+    monkeypatch.setattr(
+        "cursus.storage.disk.durable.sync_to_disk", lambda it: synced.append(os.fstat(it).st_ino)
+    )
+    read_payloads(logs)
+    assert (logs / ACTIVE).stat().st_ino in synced
+
+
+def test_rolls_retention_and_compaction_need_no_copy(tmp_path):
+    with store(logs := tmp_path / "logs", ManualMachine()) as engine:
+        engine.storage.create_topic("expiring", DELETES)
+        engine.storage.create_topic("table", COMPACTS)
+        engine.fill("expiring", 5)
+        engine.fill("table", 5, b"key")
+    active_logs = [max(logs.glob(f"{topic}/*.log")) for topic in ("expiring", "table")]
+    link_tree(logs)
+    with store(logs, ManualMachine()) as engine:
+        engine.after(10 * MINUTE)
+        assert engine.upkeep.counts["retention", "removed"]
+        assert engine.upkeep.counts["compaction", "rewritten"]
+        assert engine.storage.partition("table", 0).roll()
+        copies = {f"{it}.compacting" for it in active_logs}
+        assert not [it for it in engine.world.operations if it.path in copies]
 
 
 def test_the_repairs_of_a_start_stay_out_of_a_linked_copy(logs):
@@ -169,22 +216,78 @@ def test_links_that_are_made_to_open_files_keep_their_bytes(logs):
     assert (verdict["verdict"], verdict["unchecked_records"]) == ("starts_clean", 0)
 
 
-def test_a_partition_is_refused_until_its_copy_fits(logs, monkeypatch):
+def test_a_write_waits_until_its_copy_fits_beside_the_reserve(logs, monkeypatch):
     before, linked = read_files(logs), link_tree(logs)
+    settings = replace(SETTINGS, log=replace(SETTINGS.log, min_free_percent=0))
 
-    async def open_twice():
-        async with await Runtime.start(logs, SETTINGS) as runtime:
+    async def write_twice():
+        async with await Runtime.start(logs, settings) as runtime:
             log = runtime.storage.topics.partition("orders", 0).log
             with monkeypatch.context() as patch:
-                patch.setattr(Durable, "free_bytes", lambda *_: 20_000)
+                patch.setattr(Durable, "free_bytes", lambda *_: (64 << 20) + 10_000)
+                end = log.add([Record(payload=b"late")])
                 with pytest.raises(StoreError, match=r"has a hard link.*Free up space") as error:
                     await log.open()
             assert error.value.code == "partition_open_failed"
-            await log.open()
+            await log.until_durable(end)
 
-    asyncio.run(open_twice())
-    assert not (logs / ACTIVE).samefile(linked / ACTIVE)
+    asyncio.run(write_twice())
+    assert read_payloads(logs)[-1] == b"late"
     assert read_files(linked) == before
+
+
+def test_the_copies_for_a_commit_may_use_the_reserve(logs, monkeypatch):
+    before, linked = read_files(logs), link_tree(logs)
+    monkeypatch.setattr(Durable, "free_bytes", lambda *_: 2 << 20)
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        runtime.storage.commit_offsets("billing", "orders", {0: 3})
+    assert list_separated(logs, linked)
+    assert read_files(linked) == before
+
+
+def test_a_copy_ends_when_other_writes_take_its_space(tmp_path, monkeypatch):
+    (path := tmp_path / "large.log").write_bytes(b"x" * (3 << 20))
+    os.link(path, tmp_path / "link")
+    readings = iter([4 << 20])
+    monkeypatch.setattr(Durable, "free_bytes", lambda *_: next(readings, 2 << 20))
+    space = FreeSpaceGuard(Durable(), str(tmp_path), lambda: 0, 1 << 20, 0)
+    with pytest.raises(OSError, match="1,048,576 must stay free"):
+        open_to_change(Durable(), str(path), space=space)
+    assert sorted(os.listdir(tmp_path)) == ["large.log", "link"]
+
+
+def test_one_copy_is_written_at_a_time(logs):
+    link_tree(logs)
+    space = FreeSpaceGuard(Durable(), str(logs), lambda: 0, 0, 0)
+    paths = []
+
+    def separate_log(name):
+        open_to_change(Durable(observe), str(logs / name), space=space).close()
+
+    def observe(operation):
+        paths.append(operation.path)
+        if len(paths) == 1:
+            second.start()
+            second.join(0.05)  # it gets nowhere, however long this is
+            assert len(paths) == 1
+
+    second = threading.Thread(target=separate_log, args=[CLOSED])
+    separate_log(ACTIVE)
+    second.join()
+    assert (logs / CLOSED).stat().st_nlink == 1
+
+
+@pytest.mark.parametrize(("links", "gives_up"), [(2, False), (100, True)])
+def test_a_separation_is_repeated_if_its_copy_gets_a_link(logs, links, gives_up):
+    link_tree(logs)
+    names = [logs.with_name(f"link-{number}") for number in range(links)]
+
+    def link_the_copy(operation):
+        if operation.kind == "rename" and names:
+            os.link(operation.path, names.pop())
+
+    with pytest.raises(OSError, match="hard link") if gives_up else nullcontext():
+        open_to_change(Durable(link_the_copy), str(logs / ACTIVE)).close()
 
 
 @pytest.mark.slow

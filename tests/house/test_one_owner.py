@@ -22,7 +22,7 @@ EXEMPT = {
     "cursus/storage/blocking_loop.py": "notes which thread runs it, as every event loop does",
     "cursus/storage/disk/executor.py": "the pool of threads in which file jobs run",
     "cursus/storage/compaction_child.py": "ends the child process with its parent",
-    "cursus/storage/disk/rescue.py": "the jobs of several logs share the free space for copies",
+    "cursus/storage/disk/free_space.py": "the jobs of several logs share the free space for copies",
     "cursus/storage/disk/cut.py": "file jobs save old files for the thread that serves a backup",
 }
 MODULES = {"threading", "_thread", "queue", "multiprocessing", "concurrent"}

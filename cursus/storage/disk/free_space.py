@@ -8,15 +8,21 @@ and a later write can succeed.
 The records of consumer groups may use the reserve, except for a last part. Groups read on during a
 shortage, and would get all those records again if they could not commit.
 
+Copies of whole files (``rescue``, ``in_place``) keep the reserve too. They are written by jobs, one
+at a time, and read the free space themselves.
+
 Source: docs/spec/segments.md, section 16; docs/spec/broker.md, section 9.2.
 """
 
+import errno
+from threading import Lock
 from typing import Final
 
 from cursus.formats.timestamps import UnixClock
 from cursus.host.room import reserve_bytes
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.log_once import LoggedFailure
+from cursus.storage.disk.open_file import BaseDirectory
 from cursus.storage.errors import WriteRefusedError, reason
 from cursus.wire.reasons import low_disk_space_reason
 
@@ -27,6 +33,11 @@ _TYPICAL_WRITE_BYTES: Final = 1 << 20
 #: The part of the reserve that groups leave free too. A write that finds the disk full would stop
 #: its log until a restart, and files grow by whole blocks, which the guard does not count.
 _KEPT_FROM_GROUPS_BYTES: Final = 1 << 20
+
+
+def _minimum(reserve: int, *, for_groups: bool) -> int:
+    """Return how many bytes a write must leave free."""
+    return min(reserve, _KEPT_FROM_GROUPS_BYTES) if for_groups else reserve
 
 
 class FreeSpaceGuard:
@@ -47,8 +58,11 @@ class FreeSpaceGuard:
         self.may_use_reserve = False
         #: Number of refused writes.
         self.refusals = 0
+        #: Is held while a file is copied, so that no two copies count on the same space.
+        self.copy_lock = Lock()
         self._fs = fs
         self._log_dir = log_dir
+        self._base_directory = BaseDirectory(log_dir)
         self._clock = clock
         self._min_bytes = min_bytes
         self._min_percent = min_percent
@@ -86,16 +100,15 @@ class FreeSpaceGuard:
             return
         try:
             now = self._clock()
-            if self._last_read_ns is None or not 0 <= now - self._last_read_ns < _SECOND_NS:
+            last_read_ns = self._last_read_ns  # a copy can reset it in another thread
+            if last_read_ns is None or not 0 <= now - last_read_ns < _SECOND_NS:
                 self._read_free_space(now)
         except OSError as error:
             self.refusals += 1
             text = self._report_unreadable(error)
             raise WriteRefusedError("insufficient_disk_space", text, path=self._log_dir) from error
         free = self._available_bytes + self._reserve_bytes
-        minimum = self._reserve_bytes
-        if for_groups:
-            minimum = min(minimum, _KEPT_FROM_GROUPS_BYTES)
+        minimum = _minimum(self._reserve_bytes, for_groups=for_groups)
         if free - required < minimum:
             self.refusals += 1
             self._largest_refused = max(self._largest_refused, required)
@@ -110,9 +123,21 @@ class FreeSpaceGuard:
                 minimum=minimum,
             )
 
+    def require_for_copy(self, size: int, *, for_groups: bool = False) -> None:
+        """Raise ``OSError`` unless a copy may write ``size`` bytes. Any thread may call this."""
+        self._last_read_ns = None  # the last reading lacks what the copy has written since
+        free = self._fs.free_bytes(self._locate_log_dir())
+        minimum = _minimum(self.reserve(), for_groups=for_groups)
+        if size and free - size < minimum:
+            raise OSError(
+                errno.ENOSPC,
+                f"it has {size:,} bytes, the disk has {free:,} free bytes, "
+                f"and {minimum:,} must stay free",
+            )
+
     def reserve(self) -> int:
         """Return how many bytes must stay free. Any thread may call this. Raises ``OSError``."""
-        total = self._fs.total_bytes(self._log_dir)
+        total = self._fs.total_bytes(self._locate_log_dir())
         return reserve_bytes(total, self._min_bytes, self._min_percent)
 
     def describe_shortage(self) -> str | None:
@@ -129,6 +154,12 @@ class FreeSpaceGuard:
         free = self._available_bytes + self._reserve_bytes
         required = self._reserve_bytes + min(self._largest_refused, _TYPICAL_WRITE_BYTES)
         return f"insufficient filesystem headroom: free={free} required={required}"
+
+    def _locate_log_dir(self) -> str:
+        """Return a path of the log directory, even if ``os.chdir`` has broken a relative one."""
+        if not self._base_directory.is_left():
+            return self._log_dir
+        return self._base_directory.find_absolute_path(self._log_dir) or self._log_dir
 
     def _log_shortage(self) -> None:
         self._failure.log_once(
@@ -147,7 +178,7 @@ class FreeSpaceGuard:
 
     def _read_free_space(self, now: int) -> None:
         """Read the free space from the file system, and compute how much can still be written."""
-        free = self._fs.free_bytes(self._log_dir)
+        free = self._fs.free_bytes(self._locate_log_dir())
         self._reserve_bytes = self.reserve()
         self._last_read_ns = now
         self._available_bytes = free - self._reserve_bytes - self._unwritten_bytes

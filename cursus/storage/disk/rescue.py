@@ -16,9 +16,9 @@ Source: docs/spec/broker.md, section 9.4.
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from threading import Lock
 from typing import Final, Protocol
 
 from cursus import layout
@@ -59,10 +59,8 @@ class Rescuer:
         self.fs = fs
         self.log_dir = log_dir
         self.manifest = manifest
-        self.space = space
+        self.space = space or FreeSpaceGuard(fs, log_dir, time.time_ns, 0, 0)
         self.base_directory = BaseDirectory(log_dir)
-        #: One copy is written at a time, so that all of them together respect the reserve.
-        self.lock = Lock()
 
 
 class Rescue:
@@ -107,7 +105,7 @@ class Rescue:
             self._log(f"moved {self._path} to {new_path}. Move it back, and restart the broker")
             return
         try:
-            with self._rescuer.lock:
+            with self._rescuer.space.copy_lock:
                 self._save(epoch)
             result = f"The broker has saved it as {self._saved_as}. {_ADVICE}"
         except OSError as error:
@@ -153,7 +151,7 @@ class Rescue:
         target = layout.choose_rescued_name(self._path, epoch, lambda it: bool(fs.status(it)))
         temporary = layout.temporary_file_name(target)
         try:
-            self._require_space()
+            self._rescuer.space.require_for_copy(self._size)
             self._copy_to(temporary, self._size)
             self._require_manifest()  # the directory may have been emptied in the meantime
         except OSError:
@@ -168,16 +166,6 @@ class Rescue:
         manifest = self._rescuer.manifest
         if manifest is None or not manifest.is_in_place():
             raise OSError("the log directory lacks the manifest of this broker")
-
-    def _require_space(self) -> None:
-        space = self._rescuer.space
-        free = self._fs.free_bytes(self._rescuer.log_dir)
-        reserve = 0 if space is None else space.reserve()
-        if self._size and free - self._size < reserve:
-            raise OSError(
-                f"it has {self._size:,} bytes, the disk has {free:,} free bytes, "
-                f"and {reserve:,} must stay free"
-            )
 
     def _make_directories(self, directory: str) -> None:
         if self._fs.status(directory) is None:

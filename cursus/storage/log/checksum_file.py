@@ -15,6 +15,7 @@ from contextlib import suppress
 from cursus.formats.segment.record_checksums import SLOT, ChecksumFile, encode
 from cursus.storage.disk import descriptors
 from cursus.storage.disk.durable import FileSystem, WritableFile, find_descriptor
+from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.in_place import make_writable, open_to_change
 from cursus.storage.errors import reason
 from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
@@ -25,8 +26,10 @@ _logger = logging.getLogger(__name__)
 class ChecksumWriter:
     """Appends slots to the file of the active segment, which it opens when it needs it."""
 
-    def __init__(self, fs: FileSystem, paths: PartitionPaths) -> None:
-        self._fs, self._paths = fs, paths
+    def __init__(
+        self, fs: FileSystem, paths: PartitionPaths, space: FreeSpaceGuard | None = None
+    ) -> None:
+        self._fs, self._paths, self._space = fs, paths, space
         self._file: WritableFile | None = None
         self._keeps_open = False
         #: The segment and the offset whose slot comes next in the open file, and the last CRC.
@@ -65,10 +68,10 @@ class ChecksumWriter:
             if stored.is_packed:
                 raise OSError(errno.EINVAL, "it belongs to a compacted segment")
             try:
-                self._file = open_to_change(fs, path)
+                self._file = open_to_change(fs, path, space=self._space)
             except PermissionError:
                 make_writable(fs, path)
-                self._file = open_to_change(fs, path)
+                self._file = open_to_change(fs, path, space=self._space)
         if self._file.size != size:
             self._file.truncate(size)  # records without a slot get zeros
         self._keeps_open = descriptors.can_spare(find_descriptor(self._file))
@@ -82,7 +85,9 @@ class ChecksumWriter:
                 file.close()
 
 
-def cut_slots(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> None:
+def cut_slots(
+    fs: FileSystem, paths: PartitionPaths, base: int, end: int, space: FreeSpaceGuard | None = None
+) -> None:
     """Durably remove a segment's slots from the offset ``end`` on, or else its whole file.
 
     Raises ``OSError`` if both fail.
@@ -95,7 +100,7 @@ def cut_slots(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> Non
             is_packed = ChecksumFile(source.pread, source.size, base).is_packed
         if size > 0 and not is_packed:
             make_writable(fs, path)
-            with open_to_change(fs, path, keep=size) as file:
+            with open_to_change(fs, path, keep=size, space=space) as file:
                 file.truncate(min(size, file.size))
                 file.fsync()
             return

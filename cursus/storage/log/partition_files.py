@@ -34,7 +34,7 @@ from cursus.storage.checkpoint_store import replace_hwm_if_present, write_hwm
 from cursus.storage.disk.durable import FileLinkedError, FileSystem, discard
 from cursus.storage.disk.failed_syncs import SyncFailedError
 from cursus.storage.disk.file_guard import FileGuard
-from cursus.storage.disk.in_place import make_writable
+from cursus.storage.disk.in_place import OpenExisting, make_writable, open_to_change, open_to_sync
 from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.disk.rescue import Rescuer
@@ -147,7 +147,9 @@ class PartitionFiles:
         self._synced_next = self._next
         #: The frames that get their checksums after the next sync.
         self._unsynced: list[PendingFrames] = []
-        self._checksums = ChecksumWriter(fs, paths)
+        self._space = rescuer.space
+        self._open_file_to_change = partial(open_to_change, space=self._space)
+        self._checksums = ChecksumWriter(fs, paths, self._space)
         self._guard = FileGuard(rescuer, paths.log(self._bases[-1]), state.size, self._leave_traces)
         #: The guards of the active log, and of other files that the same queue writes.
         self.guards = [self._guard]
@@ -197,15 +199,24 @@ class PartitionFiles:
     def open(self) -> None:
         """Take the lock and open the active segment, unless it is already open.
 
-        After a :class:`RefusedError`, every file is unchanged.
+        A segment with hard links keeps them, so that reads, rolls, retention and compaction need no
+        space for a copy. After a :class:`RefusedError`, every file is unchanged.
         """
         if self._active is None:
-            self._open()
+            self._open(open_to_sync)
         if self._roll_unfinished:
             with self._broken_on_error():
                 self._roll(self._next)
 
-    def _open(self) -> None:
+    def _open_to_change(self) -> None:
+        """Open the active segment for an append or a truncation, which separates linked files."""
+        if self._active is not None and self._active.is_linked:
+            self.release_files()
+        if self._active is None:
+            self._open(self._open_file_to_change)
+        self.open()
+
+    def _open(self, open_file: OpenExisting) -> None:
         try:
             with self._as_open_failure(_RETRYABLE_ERRORS):
                 if self._is_new and self.fs.status(self.paths.directory) is None:
@@ -215,7 +226,7 @@ class PartitionFiles:
                     self._lock = take_lock(
                         self._take_lock, paths.log_dir, paths.topic, paths.partition
                     )
-                self._active = self._open_or_create_active()
+                self._active = self._open_or_create_active(open_file)
             if not self._synced_since_startup:
                 with self._as_open_failure(DESCRIPTOR_ERRORS):
                     self._sync_after_startup(self._active)
@@ -247,7 +258,7 @@ class PartitionFiles:
             text = f"cannot open the files of topic {topic}, partition {partition}: {reason(error)}"
             raise OpenFailedError("partition_open_failed", text, path=topic) from error
 
-    def _open_or_create_active(self) -> ActiveSegment:
+    def _open_or_create_active(self, open_file: OpenExisting) -> ActiveSegment:
         """Create the active segment of a new log, or open it if it has the expected size."""
         base = self._bases[-1]
         status = self.fs.status(self.paths.log(base))
@@ -267,7 +278,7 @@ class PartitionFiles:
             ) from error
         make_writable(self.fs, self.paths.log(base))
         make_writable(self.fs, self.paths.index(base))
-        return self._reopen_segment(base)
+        return self._reopen_segment(base, open_file)
 
     def _sync_after_startup(self, active: ActiveSegment) -> None:
         """Sync the active log.
@@ -284,9 +295,9 @@ class PartitionFiles:
             raise StartupSyncError("partition_write_unavailable", str(error)) from error
         self._synced_since_startup = True
 
-    def _reopen_segment(self, base: int) -> ActiveSegment:
+    def _reopen_segment(self, base: int, open_file: OpenExisting) -> ActiveSegment:
         self._began_ns = self.began_ns()
-        return open_segment(self.fs, self.paths, base, self.sizes)
+        return open_segment(self.fs, self.paths, base, self.sizes, open_file)
 
     def _release_lock(self) -> None:
         self._open_logs.with_open_files.discard(self)
@@ -345,9 +356,10 @@ class PartitionFiles:
                 self._close_active()
 
     def _write(self, batches: Sequence[PendingFrames]) -> None:
-        self.open()
-        if not batches:  # opening the files has already synced the existing records
+        if not batches:  # opening the files syncs the existing records
+            self.open()
             return
+        self._open_to_change()
         with self._broken_on_error():
             assert self._active is not None
             limit = self.settings.log_segment_bytes
@@ -491,7 +503,7 @@ class PartitionFiles:
         with the code ``truncate_compacted_segment`` if one of the affected segments was compacted.
         In this case, nothing has changed.
         """
-        self.open()
+        self._open_to_change()
         index = bisect_right(self._bases, offset) - 1
         target_base, later_bases = self._bases[index], self._bases[index + 1 :]
         for base in (target_base, *later_bases):
@@ -516,18 +528,25 @@ class PartitionFiles:
             replace_hwm_if_present(self.fs, paths.log_dir, paths.topic, paths.partition, offset)
             self._checksums.close()
             for base in (target_base, *later_bases):
-                cut_slots(self.fs, paths, base, offset)
+                cut_slots(self.fs, paths, base, offset, self._space)
             for base in lost_bases:  # a new segment can get this base offset
-                cut_slots(self.fs, paths, base, base)
+                cut_slots(self.fs, paths, base, base, self._space)
                 discard(self.fs, paths.index(base))
             self._active = None
             self._guard.release()
             active.close()
             try:
                 drop_tail(
-                    self.fs, paths, listing, later_bases, target_base, size, self._forget_segment
+                    self.fs,
+                    paths,
+                    listing,
+                    later_bases,
+                    target_base,
+                    size,
+                    self._forget_segment,
+                    self._space,
                 )
-                self._active = self._reopen_segment(target_base)
+                self._active = self._reopen_segment(target_base, self._open_file_to_change)
                 self._watch(self._active)
                 self.fs.sync_directory(self.paths.directory)
             finally:  # the remaining segments can still be read after an error

@@ -23,8 +23,8 @@ import msgspec
 from cursus import layout
 from cursus.formats.segment import offset_index
 from cursus.formats.segment.frames import RecordFrames
-from cursus.storage.disk.durable import FileSystem, WritableFile
-from cursus.storage.disk.in_place import open_to_change
+from cursus.storage.disk.durable import FileSystem, LinkedFile, WritableFile
+from cursus.storage.disk.in_place import OpenExisting, open_to_change
 
 #: An index is read in pieces of this size, because most indexes have few entries and many zeros.
 _INDEX_CHUNK_BYTES: Final = 64 << 10
@@ -151,6 +151,11 @@ class ActiveSegment:
         """
         return not self.end
 
+    @property
+    def is_linked(self) -> bool:
+        """Was a file opened with its hard link? The segment can then only be synced and closed."""
+        return isinstance(self.log, LinkedFile) or isinstance(self.index, LinkedFile)
+
     def is_full_for(self, frames: PendingFrames, limit: int) -> bool:
         """Do these frames have to go into a new segment? ``limit`` is ``log_segment_bytes``."""
         if not self.end:
@@ -257,12 +262,17 @@ def create_segment(
 
 
 def open_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
+    fs: FileSystem,
+    paths: PartitionPaths,
+    base: int,
+    sizes: IndexSizes,
+    open_file: OpenExisting = open_to_change,
 ) -> ActiveSegment:
     """Open the active segment. The index has zeros after its valid entries."""
-    log = open_to_change(fs, paths.log(base))
+    log = open_file(fs, paths.log(base))
     try:
-        index, used_bytes, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
+        path = paths.index(base)
+        index, used_bytes, last_entry = _open_index(fs, path, log.size, sizes, open_file)
     except BaseException:
         log.close()
         raise
@@ -287,13 +297,13 @@ def _create_empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> Writabl
 
 
 def _open_index(
-    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
+    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes, open_file: OpenExisting
 ) -> tuple[WritableFile, int, tuple[int, int]]:
     """Open the index. Also return the size of its valid entries, and the last valid entry."""
     if fs.status(path) is None:
         return _create_empty_index(fs, path, sizes), 0, _NO_ENTRY
     used_bytes, last_entry = _find_valid_entries(fs, path, log_bytes, sizes)
-    return open_to_change(fs, path), used_bytes, last_entry
+    return open_file(fs, path), used_bytes, last_entry
 
 
 def _find_valid_entries(

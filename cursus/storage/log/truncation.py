@@ -11,6 +11,7 @@ Source: docs/spec/segments.md, section 15.
 from collections.abc import Callable, Sequence
 
 from cursus.storage.disk.durable import FileSystem
+from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.in_place import make_writable, open_to_change
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
@@ -24,6 +25,7 @@ def drop_tail(
     target: int,
     size: int,
     on_removed: Callable[[int], None],
+    space: FreeSpaceGuard,
 ) -> None:
     """Remove the segments ``later_bases``, and truncate the segment ``target`` to ``size`` bytes.
 
@@ -48,7 +50,7 @@ def drop_tail(
     for marker in listing.find_markers(target):
         fs.unlink(marker)
     make_writable(fs, paths.log(target))
-    with open_to_change(fs, paths.log(target), keep=size) as log_file:
+    with open_to_change(fs, paths.log(target), keep=size, space=space) as log_file:
         log_file.truncate(size)
         log_file.fsync()
     fs.sync_directory(paths.directory)

@@ -50,10 +50,16 @@ from cursus.replay.checks.transactions import (
     without_topic,
 )
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
-from cursus.storage.disk.durable import FileLinkedError, FileSystem, WritableFile, discard
+from cursus.storage.disk.durable import (
+    FileLinkedError,
+    FileSystem,
+    LinkedFile,
+    WritableFile,
+    discard,
+)
 from cursus.storage.disk.failed_syncs import UnsafePaths
 from cursus.storage.disk.file_guard import FileGuard
-from cursus.storage.disk.in_place import discard_unfinished_copy, open_to_change
+from cursus.storage.disk.in_place import discard_unfinished_copy, open_to_change, open_to_sync
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.rescue import Rescuer
 from cursus.storage.errors import FileLostError, StoreError, reason
@@ -100,8 +106,10 @@ class JournalStore:
         self._unsafe_paths = unsafe_paths or UnsafePaths()
         self._log_dir = log_dir
         self._path = os.path.join(log_dir, layout.JOURNAL)
+        rescuer = rescuer or Rescuer(files, log_dir)
+        self._space = rescuer.space
         #: Closes ``_file``, unless another program has deleted it.
-        self.guard = FileGuard(rescuer or Rescuer(files, log_dir), self._path)
+        self.guard = FileGuard(rescuer, self._path)
         self._clock = clock
         self._expiration_ms = expiration_ms
         self._states: dict[str, Transaction] = {}
@@ -157,12 +165,14 @@ class JournalStore:
         store._end = state.size
         discard_unfinished_copy(files, store._path)
         try:
-            if files.status(store._path) is None:
+            status = files.status(store._path)
+            if status is None:
                 store._use_file(files.create(store._path))
+            elif status.size == store._end:
+                store._use_file(open_to_sync(files, store._path)).fsync()
             else:
                 file = store._use_file(open_to_change(files, store._path))
-                if file.size != store._end:
-                    file.truncate(store._end)
+                file.truncate(store._end)
                 file.fsync()
             files.sync_directory(log_dir)
         except OSError as error:
@@ -357,6 +367,9 @@ class JournalStore:
 
     def _write(self, items: list[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
         """Append and sync frames. Return each state to keep, with the length of its frame."""
+        if isinstance(self._file, LinkedFile):
+            self.guard.check()
+            self._release_file(after_failure=False)
         while True:
             if self._file is None or self.guard.is_lost:
                 self.guard.check()
@@ -369,7 +382,7 @@ class JournalStore:
 
     def _reopen_file(self) -> WritableFile:
         try:
-            return self._use_file(open_to_change(self._files, self._path))
+            return self._use_file(open_to_change(self._files, self._path, space=self._space))
         except OSError:
             self._rename_uncertain = True  # a separated file may have an unsynced name
             raise

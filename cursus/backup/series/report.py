@@ -246,7 +246,8 @@ def format_error(cause: str, backup: Member | None) -> str:
 def _format_reasons(checks: Sequence[Check], gaps: Sequence[OffsetGap]) -> Iterator[str]:
     reasons = [*map(_describe_gap, gaps), *(text for check in checks for text in check.reasons)]
     reasons = list(dict.fromkeys(reasons))
-    yield from (f"- {text.removesuffix('.')}." for text in reasons[:_MAX_REASONS])
+    for text in reasons[:_MAX_REASONS]:
+        yield f"- {text}" if text.endswith((".", "?", ":")) else f"- {text}."
     if more := len(reasons[_MAX_REASONS:]):
         yield f"… and {more:,} more."
 

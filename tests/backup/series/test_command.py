@@ -97,10 +97,11 @@ def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop
 def test_only_a_mistake_in_its_own_settings_leaves_a_backup_unchecked(
     shop, tmp_path, mistake, suffix
 ):
-    (config := tmp_path / "cursus.yaml").write_text(mistake)
+    (config := tmp_path / "cursus.yaml").write_text(f"{mistake}\nshape: round")
     words = ["cursus", "backup", "--log-dir", shop.log_dir, "--series", tmp_path / "backups"]
     status, output = execute(words, CONFIG_PATH=str(config))
     assert (status, "is not a setting" in output) == (int(bool(suffix)), True), output
+    assert not re.search(r"\\n|[?:]\.$", output, re.MULTILINE), output
     assert [it.suffix for it in tmp_path.glob("backups/2*")] == [suffix]
 
 

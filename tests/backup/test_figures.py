@@ -97,7 +97,7 @@ def test_the_forecast_is_what_a_broker_deletes(made, seed):
     with BlockingRuntime.start("backup") as runtime:
         for topic in TOPICS[:3]:
             own = [{}, {}, {"retention_hours": 30}, {"retention_bytes": 3000}]
-            runtime.storage.create_topic(topic, pick([*own, {"cleanup_policy": "compact"}]))
+            runtime.storage.alter_topic(topic, pick([*own, {"cleanup_policy": "compact"}]))
     if pick([False, False, True]):
         with segments("backup")[-1].open("ab") as torn:
             torn.write(b"\0\0")

@@ -19,6 +19,7 @@ from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import offset_index
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.checks.consumer_state import Snapshots
+from cursus.replay.checks.group_lives import GroupLives
 from cursus.replay.checks.transaction_index_builder import list_journal_epochs
 from cursus.replay.checks.transaction_records import DataRecords, Marker
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
@@ -92,6 +93,8 @@ def to_comparable(value: Any) -> Any:
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
         return to_comparable(sorted(value.rows(), key=lambda row: (row.path, row.position)))
+    if isinstance(value, GroupLives):  # it keeps those runs too
+        return to_comparable({group: value._list_epochs(group) for group in value._sources})
     if isinstance(value, Settled):  # its table of IDs can have some that no row uses
         indexes, *others = value.columns()
         return [[value.ids[index] for index in indexes], *to_comparable(others)]

@@ -51,9 +51,9 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
 @pytest.mark.parametrize(
     ("target", "parts", "ending"),
     [
-        ("campaigns SEED=7", 28, "--campaign-seed 248625622"),
+        ("campaigns SEED=7", 29, "--campaign-seed 248625622"),
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
-        ("incidents JOBS=4", 7, "bank.campaign --first 100000 --count 300 --jobs 4)"),
+        ("incidents JOBS=4", 8, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
         ("crash", 2, "test_repair.py --full-size -n 2"),
         ("crash FAULTS=0", 1, "--faults 0)"),

@@ -14,6 +14,7 @@ from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_coordinator import Coordinator, Owner
 from cursus.broker.group_steps import GroupSteps
 from cursus.broker.partition.aggregates import PartitionAggregates
+from cursus.broker.partition.event_versions import EventBatch
 from cursus.broker.partition.partition import Accepted
 from cursus.client import Consumer, Transaction
 from cursus.server.commands import events, transactions
@@ -79,7 +80,7 @@ def _mutant_case(
 
 MUTANTS: Final = (
     _mutant_case(
-        "stages before the disk", transactions, "_respond_when_durable", _at_once, 74, "there"
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 46, "there"
     ),
     _mutant_case(
         "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 5, "fenced"
@@ -99,11 +100,15 @@ MUTANTS: Final = (
     ),
     _mutant_case("leaves the group too small", GroupSteps, "grow", _nothing, 1, "grown"),
     _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 1, "time-out"),
-    _mutant_case(
-        "accepts two writers",
-        PartitionAggregates,
-        "require_next_version",
-        _durable_version,
+    # The check of each batch would refuse the second writer too.
+    MutantCase(
+        Mutant(
+            "accepts two writers",
+            (
+                (PartitionAggregates, "require_next_version", _durable_version),
+                (EventBatch, "_require_retries", _anybody),
+            ),
+        ),
         0,
         "there",
     ),

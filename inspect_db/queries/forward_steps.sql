@@ -5,16 +5,16 @@
 -- how to read: The largest step is first. In each step, the group moved past the offsets from
 --   `first_offset` to `last_offset`. An offset reset, which skips these records, looks the same on
 --   disk as a fast consumer. The `kind` is `commit`, `first_commit` (the first of a partition,
---   counted from where the group started), or `several_commits` if the commits in between are no longer on disk.
---   `removed` counts the offsets of the step that are before the current log start. It is null for
---   an earlier life of the group, which may have read an earlier log. Setting `min_step` speeds up the query on
---   a long history, but can miss a step after which the group moved back. The offsets at which a
---   group was registered to start are no step. Other new groups commit their start at once, but
---   nothing marks that commit. So two columns describe a first commit
---   that came within five seconds of the registration. If `at_start` is 1, the commit is at or
---   before the current log start, so it skips no record of the current log. If `may_be_start` is 1,
---   the group may have begun at that commit, for example with a time as its `start`. In that case, it
---   did not receive the offsets of the step in this epoch.
+--   counted from where the group started), or `several_commits` if the commits in between are no
+--   longer on disk. `removed` counts the offsets of the step that are before the current log start.
+--   It is null for an earlier life of the group, which may have read an earlier log. Setting
+--   `min_step` speeds up the query on a long history, but can miss a step after which the group
+--   moved back. The offsets at which a group was registered to start are no step. Other new groups
+--   commit their start at once, but nothing marks that commit. So two columns describe a first
+--   commit that came within five seconds of the registration. If `at_start` is 1, the commit is at
+--   or before the current log start, so it skips no record of the current log. If `may_be_start` is
+--   1, the group may have begun at that commit, for example with a time as its `start`. In that
+--   case, it did not receive the offsets of the step in this epoch.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
@@ -41,7 +41,9 @@ spans (topic, first_epoch, epoch, partition, low, before, middle, found, high, a
             from lifecycle_records as l
             join initial_offsets as i using (file_id, position)
             where (l.group_name, i.topic, i.partition) = (:group, h.topic, o.partition)
-              and (l.epoch = h.first_epoch or l.epoch between h.first_epoch and h.epoch and i.revision = 0)
+              -- Inside the `or`, the upper bound would not limit the search in the index.
+              and l.epoch between h.first_epoch and h.epoch
+              and (l.epoch = h.first_epoch or i.revision = 0)
         ), 0), h.revision, max(o.committed_offset), h.revision, null
     from histories as h
     cross join offset_history as o

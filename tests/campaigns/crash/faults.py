@@ -295,7 +295,12 @@ def _is_already_applied(operation: Operation, world: World) -> bool:
     if group is None:
         return False
     if isinstance(operation, Register):
-        return (group.topic, group.partition_count) == (operation.topic, operation.partition_count)
+        # docs/spec/consumer-metadata.md, section 7.1: a program can keep naming its first count.
+        topic = world.topics.get(operation.topic)
+        available = topic.partitions if topic else 0
+        has_grown = operation.partition_count < group.partition_count <= available
+        has_count = group.partition_count == operation.partition_count
+        return group.topic == operation.topic and (has_count or has_grown)
     held = group.offsets.get(operation.topic, {})
     return all(held.get(partition) == offset for partition, offset in operation.offsets.items())
 

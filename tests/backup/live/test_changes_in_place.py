@@ -1,7 +1,6 @@
 """Only an update changes a live copy, and it never writes through a hard link."""
 
 import json
-import os
 import re
 import shutil
 import signal
@@ -96,8 +95,11 @@ def test_the_updates_go_on_after_hard_links_were_separated(shop):
     shop.stop()
     shop.run("cp -al logs linked")
     shop.start()
-    assert not os.path.samefile(shop.logs / layout.JOURNAL, shop.root / "linked" / layout.JOURNAL)
+    written = shop.list_logs("orders")[-1], shop.logs / layout.JOURNAL
+    assert [file.stat().st_nlink for file in written] == [2, 2]  # only a change copies a file
     shop.send("orders", 2)
+    shop.transact()
+    assert [file.stat().st_nlink for file in written] == [1, 1]
     shop.copy.update()
     shop.run_frozen("cp -al logs linked-while-open")
     shop.send("orders", 2)

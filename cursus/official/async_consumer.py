@@ -21,6 +21,7 @@ from typing import Literal, Self, cast
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.arguments import Seconds
+from cursus.client.consumer.options import OFFSET_ZERO, Start
 from cursus.client.sync import ConsumerOptions
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import enum_text
@@ -48,6 +49,7 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
         raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
     options = ConsumerOptions(
         group=text_of(config.group_id or DEFAULT_GROUP),
+        start=cast(Start, OFFSET_ZERO),
         committed_only=isolation == "read_committed",
         commit=config.auto_commit_interval_s,
         heartbeat=Seconds(config.heartbeat_interval_ms / 1000),
@@ -118,8 +120,6 @@ class AsyncConsumer:
             return
         self._client = new_client
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
-        # Without a start position, ``auto_offset_reset`` decides where a new group begins.
-        self._consumer.has_start = False
         try:
             await self._consumer.start()
         except CursusError as error:

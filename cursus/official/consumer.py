@@ -51,8 +51,6 @@ class Consumer:
         self._client = connect_sync(*connect_arguments(config))
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
-        # Let ``auto_offset_reset`` decide where a new group begins.
-        self._consumer.inner.has_start = False
         self._consumer.start()
         return self._consumer
 

@@ -8,13 +8,14 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from cursus.catalogue.findings import FormatError
+from cursus.client.arguments import read_names, read_topic
 from cursus.client.errors import Conflict, InvalidRequest, NotFound
 from cursus.client.network import responses
 from cursus.client.network.address import Address
 from cursus.client.network.requests import format_field
 from cursus.client.network.responses import Description, TopicDefinition
 from cursus.client.refusal_text import describe_refusal
-from cursus.formats.arguments import to_number
+from cursus.formats.arguments import read_flag, read_integer
 from cursus.formats.metadata.topic_changes import (
     ACCESS_LISTS,
     Intent,
@@ -32,6 +33,7 @@ _NAME_FIELDS: Final[Mapping[Intent, str]] = {
     "create_or_alter": "topic",
 }
 _TEXT_SETTINGS: Final = ("cleanup_policy", "partitioner", "auth_policy")
+_SWITCHES: Final = ("idempotent", "event_sourcing")
 
 
 class _Client(Protocol):
@@ -65,7 +67,7 @@ async def find_topic(
 async def create_if_missing(client: _Client, topic: str, partitions: int) -> TopicDefinition:
     """Create a topic, or return the existing one, however many partitions it has."""
     try:
-        return await define_topic(client, topic, {"partitions": to_number(partitions)}, "create")
+        return await define_topic(client, topic, {"partitions": partitions}, "create")
     except Conflict as error:
         if error.code != "topic_exists":
             raise
@@ -86,6 +88,7 @@ async def define_topic(
     ``stored`` says that the settings were saved from a topic, so that its policy and its access
     lists stay as they are.
     """
+    topic, settings = read_topic(topic), _read_settings(settings)
     fields = {_NAME_FIELDS[intent]: topic, **settings, STORED_FIELD: stored or None}
     try:
         return responses.parse_definition(await client.ask(Command.CREATE, fields, timeout=timeout))
@@ -103,7 +106,7 @@ async def define_topic(
 async def _define_in_two_steps(
     client: _Client,
     topic: str,
-    settings: Mapping[str, object],
+    given: Mapping[str, Any],
     intent: Intent,
     stored: bool,
     timeout: float | None,
@@ -117,7 +120,6 @@ async def _define_in_two_steps(
     except NotFound:
         if intent == "alter":
             raise
-    given = _as_received(settings)
     if not stored:
         given = imply_access_policy(current, given, intent)
     if current is not None and intent == "create":
@@ -132,12 +134,16 @@ async def _define_in_two_steps(
     return responses.parse_definition(response)
 
 
-def _as_received(settings: Mapping[str, object]) -> Mapping[str, Any]:
-    """Return the settings as a broker reads them, whatever types a program has used."""
+def _read_settings(settings: Mapping[str, object]) -> Mapping[str, Any]:
+    """Return the settings that have a value, as a broker reads them. Raises ``ArgumentError``."""
     given = {name: value for name, value in settings.items() if value is not None}
     for name, value in given.items():
         if name in ACCESS_LISTS:
-            given[name] = responses.split_names(format_field(value))
+            given[name] = read_names(name, value)
         elif name in _TEXT_SETTINGS:
             given[name] = format_field(value)
+        elif name in _SWITCHES:
+            given[name] = read_flag(name, value)
+        else:
+            given[name] = read_integer(name, value)
     return given

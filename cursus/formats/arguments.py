@@ -1,23 +1,24 @@
 """Interpret the arguments of the public Python interfaces.
 
-Programs pass values from JSON, from environment variables and from other clients. The rule is:
-
-1. A value with one clear meaning gets it, unless that could delete, skip or expose data.
-2. Any other value that a release has accepted keeps its effect, with a warning (:func:`warn`).
-3. A value that cannot work raises an error that names the argument (:func:`argument_error`).
+Programs pass values from JSON, from environment variables and from other clients. A value with one
+clear meaning gets it. Any other value raises :class:`ArgumentError` before the call has an effect.
 
 The ``to_`` functions only convert, and return other values as they are. The ``read_`` functions
-also warn or raise.
+return a value of one type, or raise.
 """
 
 import logging
 import math
 import re
 import reprlib
-from collections.abc import Callable, Collection
+from collections.abc import Collection
+from contextlib import suppress
 from datetime import timedelta
-from functools import cache
-from typing import Any, Final
+from numbers import Integral, Number
+from operator import index
+from typing import Any, Final, cast
+
+from cursus.formats.enum_names import enum_text
 
 log = logging.getLogger("cursus.arguments")
 
@@ -26,18 +27,32 @@ _FLAGS: Final = {
     **dict.fromkeys(("1", "t", "true", "yes", "on"), True),
     **dict.fromkeys(("0", "f", "false", "no", "off"), False),
 }
+#: From these numbers on, a duration is more likely Kafka's milliseconds than seconds.
+_LIKELY_MILLISECONDS: Final = {
+    "linger": 1000,
+    "heartbeat": 1000,
+    "commit": 1000,
+    "timeout": 5000,
+    "refresh": 5000,
+    "handover_timeout": 5000,
+}
 
 
 class ArgumentError(TypeError, ValueError):
     """An argument cannot be used."""
 
 
-def argument_error(name: str, value: object, expected: str) -> ArgumentError:
-    """Return the error for a value that cannot work."""
+class Seconds(float):
+    """A duration whose unit is certain, because it was checked or converted from another unit."""
+
+
+def argument_error(name: str, value: object, expected: str, advice: str = "") -> ArgumentError:
+    """Return the error "NAME must be EXPECTED, not VALUE; ADVICE"."""
     is_plain = isinstance(value, str | int | float | list | tuple | None)
     kind = f"{type(value).__module__}.{type(value).__name__}".removeprefix("builtins.")
     shown = reprlib.repr(value) if is_plain else kind  # a configuration may contain a token
-    return ArgumentError(f"{name} must be {expected}, not {shown}")
+    text = f"{name} must be {expected}, not {shown}"
+    return ArgumentError(f"{text}; {advice}" if advice else text)
 
 
 def warn(name: str, value: object, expected: str, effect: str) -> None:
@@ -50,87 +65,106 @@ def warn_unused(name: str, why: str) -> None:
     log.warning("%s has no effect %s", name, why)
 
 
-@cache  # once, and not for each record
-def warn_of_raw_bytes(name: str, kind: str) -> None:
-    """Log that a scalar of the type ``kind`` is used as a buffer. Its value is a user's data."""
-    log.warning(
-        "%s has the type %s, so the raw bytes of its memory are sent, not its text; "
-        "pass str(%s) for the text, or bytes(memoryview(%s)) to keep the same bytes",
-        *(name, kind, name, name),
-    )
-
-
-@cache
-def warn_of_addresses(name: str, kind: str) -> None:
-    """Log that a buffer of pointers, such as a NumPy array of objects, is used as data."""
-    log.warning(
-        "%s has the type %s and refers to other objects, so their memory addresses are sent, "
-        "and the data is lost; encode it first, for example as JSON",
-        *(name, kind),
-    )
-
-
 def to_word(value: Any, words: Collection[str]) -> Any:
     """Convert a text to the one of ``words`` from which it differs only by case or spaces."""
     return word if isinstance(value, str) and (word := value.strip().lower()) in words else value
 
 
 def to_flag(value: Any) -> Any:
-    """Convert 0, 1 and texts such as ``"false"`` to a boolean."""
-    return _FLAGS.get(str(value).strip().lower(), value) if isinstance(value, str | int) else value
+    """Convert 0, 1, NumPy's booleans and texts such as ``"false"`` to a boolean."""
+    if isinstance(value, str | int) or hasattr(value, "dtype"):
+        return _FLAGS.get(str(enum_text(value)).strip().lower(), value)
+    return value
 
 
 def to_number(value: Any) -> Any:
-    """Convert a text such as ``"5"`` to a number, and a whole number to an ``int``."""
+    """Convert ``"5"`` and numbers of any type to ``float``, or to ``int`` if they are whole."""
     if isinstance(value, str) and _NUMBER.fullmatch(text := value.strip().lower()):
         value = int(text) if text.isdigit() and len(text) < 30 else float(text)
+    elif isinstance(value, Number) and not isinstance(value, bool):
+        with suppress(TypeError):  # a complex number, or a duration of NumPy
+            value = index(value) if isinstance(value, Integral) else float(cast(Any, value))
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def read_flag(name: str, value: Any) -> bool:
-    """Return the meaning of a switch. An unknown text counts as true, as everywhere in Python."""
-    flag = to_flag(value)
-    if flag and isinstance(flag, str):
-        warn(name, value, "True or False", "it counts as True")
-    return bool(flag)
+def read_word(name: str, value: Any, words: Collection[str]) -> Any:
+    """Return the one of ``words`` that a text names."""
+    if isinstance(word := to_word(value, words), str) and word in words:
+        return word
+    *others, last = (f'"{word}"' for word in words)
+    raise argument_error(name, value, f"{', '.join(others)} or {last}" if others else last)
+
+
+def read_flag(name: str, value: Any, default: bool = False) -> bool:
+    """Return the meaning of a switch, or ``default`` for ``None`` and an empty text."""
+    if value is None or (isinstance(value, str) and not value):
+        return default
+    if not isinstance(flag := to_flag(value), bool):
+        raise argument_error(name, value, "True or False")
+    return flag
 
 
 def read_number(name: str, value: Any, default: Any = None, *, needed: bool = True) -> Any:
-    """Return a number, or ``default`` for ``None``. Raises :class:`ArgumentError`.
-
-    If the number is not always ``needed``, a program may work without it, and only gets a warning.
-    """
+    """Return an ``int`` or a ``float``, or ``default`` for ``None``."""
     if value is None:
         return default
     if type(value) is int:
         return value
-    if isinstance(value, bool):
-        warn(name, value, "a number", f"it counts as {value:d}")
-        return int(value)
-    number = to_number(value)
-    if not hasattr(number, "__float__"):
-        if needed:
-            raise argument_error(name, value, "a number")
-        warn(name, value, "a number", "any operation that needs it will fail")
+    if not _is_number(number := to_number(value)):
+        raise argument_error(name, value, "a number")
     return number
 
 
-def read_integer(name: str, value: Any, rounding: Callable[[float], int] = math.ceil) -> int:
-    """Return an ``int``, for a number that is stored. Raises :class:`ArgumentError`."""
-    if type(value) is int:
-        return value
-    number = read_number(name, value)
-    if number is None or not -math.inf < number < math.inf:
-        raise argument_error(name, value, "a whole number")
-    if (whole := rounding(number)) != number:
-        warn(name, value, "a whole number", f"{whole} is used")
-    return whole
+def read_integer(
+    name: str, value: Any, _rounding: Any = None, *, minimum: int | None = None
+) -> int:
+    """Return an ``int``. Nothing is rounded, and ``None`` is refused."""
+    number = value if type(value) is int else to_number(value)
+    if type(number) is int and (minimum is None or number >= minimum):
+        return number
+    limit = "" if minimum is None else f" from {minimum} upwards"
+    raise argument_error(name, value, f"a whole number{limit}")
 
 
-def read_seconds(name: str, value: Any, default: Any = None, *, needed: bool = True) -> Any:
-    """Like :func:`read_number`, for a duration, which can also be a ``timedelta``."""
-    if type(value) is float:
+def read_duration(name: str, value: Any, default: Any = None) -> Any:
+    """Return a number or a ``timedelta`` as seconds, or ``default`` for ``None``.
+
+    A negative duration is refused, because other libraries take -1 to mean "never". So is a number
+    that looks like milliseconds, unless it is a :class:`Seconds`.
+    """
+    if value is None:
+        return default
+    seconds = value.total_seconds() if isinstance(value, timedelta) else to_number(value)
+    if not _is_number(seconds):
+        raise argument_error(name, value, "a number of seconds or a timedelta")
+    if seconds < 0:
+        raise argument_error(name, value, "0 seconds or more", 'for "never", pass math.inf')
+    if not isinstance(value, timedelta | Seconds) and _looks_like_milliseconds(name, seconds):
+        raise ArgumentError(
+            f"{name} is in seconds, but {seconds} looks like milliseconds; pass {seconds / 1000:g} "
+            f"for {seconds} ms, or timedelta(seconds={seconds}) for {seconds / 60:,.0f} minutes"
+        )
+    return Seconds(seconds)
+
+
+def read_seconds(name: str, value: Any, default: Any = None) -> Any:
+    """Like :func:`read_duration`, for the time limit of one call.
+
+    Programs compute this limit from a deadline, which may have passed. So any ``float`` is
+    accepted as seconds, and a ``timedelta`` may be negative.
+    """
+    if isinstance(value, float) and not math.isnan(value):
         return value
     if isinstance(value, timedelta):
         return value.total_seconds()
-    return read_number(name, value, default, needed=needed)
+    return read_duration(name, value, default)
+
+
+def _is_number(value: object) -> bool:
+    return type(value) is int or (type(value) is float and not math.isnan(value))
+
+
+def _looks_like_milliseconds(name: str, number: float) -> bool:
+    # Whole hours, and numbers such as 9999 or a million, are ways to say "practically never".
+    is_round = number % 500 == 0 and number % 3600 != 0
+    return is_round and _LIKELY_MILLISECONDS.get(name, math.inf) <= number < 1_000_000

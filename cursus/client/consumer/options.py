@@ -1,16 +1,21 @@
 """Check the arguments of a consumer, before it has any effect."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from inspect import iscoroutinefunction
 from typing import Any, Literal
 
 from cursus.client import arguments
 from cursus.client.consumer.fetcher import Reset
-from cursus.client.network.requests import format_field
-from cursus.formats.arguments import argument_error, read_flag, warn, warn_unused
-
-log = logging.getLogger("cursus.client")
+from cursus.formats.arguments import (
+    ArgumentError,
+    argument_error,
+    read_flag,
+    read_word,
+    to_flag,
+    to_number,
+    to_word,
+)
 
 Start = Literal["earliest", "latest"]
 #: Called with the revoked and the gained partitions.
@@ -57,38 +62,100 @@ def read_options(
     on_rebalance: Any,
     handover_timeout: Any,
 ) -> Options:
-    """Return what the arguments mean. Raises ``ValueError``."""
-    if group is not None and partitions is not None:
-        raise ValueError("a member of a group gets its partitions from the broker")
-    if group is None:
-        arguments.check_start(start)
-        if on_rebalance is not None:
-            warn_unused("on_rebalance", "without a group")
-    else:
-        if start not in ("earliest", "latest", None, OFFSET_ZERO):
-            log.warning("group %s begins at its committed offsets, not at start=%r", group, start)
-        if not (on_rebalance is None or callable(on_rebalance)):
-            raise argument_error("on_rebalance", on_rebalance, "a function")
-        if isinstance(group, bool):
-            warn("group", group, "a name or None", f'the group is named "{group}"'.lower())
-        commit = arguments.read_commit(commit, 5.0)
-        heartbeat = arguments.read_interval("heartbeat", heartbeat, 3.0)
-        seconds = arguments.read_interval("handover_timeout", handover_timeout, 10.0)
-        handover_timeout = seconds if seconds > 0 else 0
-    push, reset = read_flag("push", push), arguments.read_reset(reset)
-    if push and until:
-        raise ValueError("a stream of the broker has no end; read until the end without push")
-    return Options(
-        topic=format_field(arguments.read_topic(topic)),
-        group=None if group is None else format_field(group),
+    """Return what the arguments mean. Raises ``ArgumentError``."""
+    topic = arguments.read_topic(topic)
+    options = Options(
+        topic=topic,
+        group=arguments.read_optional(arguments.read_name, "group", group),
         partitions=None if partitions is None else arguments.read_partitions(partitions),
-        start=start,
-        until_end=arguments.read_until(until),
-        reset=reset,
-        committed_only=arguments.read_committed_only(committed_only),
-        push=push,
-        commit=commit,
-        heartbeat=heartbeat,
-        on_rebalance=on_rebalance,
-        handover_timeout=handover_timeout,
+        start=_read_start(start, topic),
+        until_end=_read_until(until),
+        reset=_read_reset(reset),
+        committed_only=read_flag("committed_only", committed_only, default=True),
+        push=read_flag("push", push),
+        commit=_read_commit(commit),
+        heartbeat=arguments.read_interval("heartbeat", heartbeat, 3.0, positive=True),
+        on_rebalance=_read_on_rebalance(on_rebalance),
+        handover_timeout=arguments.read_interval("handover_timeout", handover_timeout, 10.0),
     )
+    if isinstance(partitions, Mapping) and not isinstance(options.start, Mapping):
+        advice = "pass the offsets of the partitions as start"
+        raise argument_error("partitions", partitions, "a list such as [0, 1]", advice)
+    _refuse_contradictions(options)
+    return options
+
+
+def _refuse_contradictions(options: Options) -> None:
+    if options.push and options.until_end:
+        raise ArgumentError('a stream of the broker has no end; leave out push or until="end"')
+    if options.group is None:
+        if options.on_rebalance is not None:
+            raise ArgumentError("on_rebalance needs a group; pass group, or leave it out")
+    elif options.partitions is not None:
+        raise ArgumentError(
+            "a member of a group gets its partitions from the broker; leave out partitions or group"
+        )
+    elif isinstance(options.start, int | Mapping):
+        raise ArgumentError(
+            'with a group, start must be "earliest" or "latest", because a group continues at its '
+            "committed offsets; leave out group to read from an offset, or leave out start and "
+            "move the group with `cursus offset reset`"
+        )
+
+
+def _read_start(start: Any, topic: str) -> Any:
+    if start is OFFSET_ZERO:
+        return start
+    if hasattr(start, "items"):
+        return arguments.read_by_partition("start", start, topic, _read_position)
+    return _read_position("start", start)
+
+
+def _read_position(name: str, value: Any) -> Any:
+    """Return ``"earliest"``, ``"latest"`` or an offset."""
+    match to_number(to_word(value, ("earliest", "latest"))):
+        case None:
+            return "earliest"
+        case str("earliest" | "latest" as word):
+            return word
+        case int(offset) if offset >= 0 and not isinstance(offset, bool):
+            return offset
+    advice = "to begin at a time, pass start=client.offsets_since(topic, time)"
+    raise argument_error(name, value, '"earliest", "latest" or an offset from 0 upwards', advice)
+
+
+def _read_until(until: Any) -> bool:
+    """Return whether the consumer stops at the end of the log."""
+    match to_word(until, ["end"]):
+        case "end":
+            return True
+        case None | False | "":
+            return False
+    raise argument_error("until", until, '"end" or None')
+
+
+def _read_reset(reset: Any) -> Any:
+    if to_word(reset, ["none"]) == "none":  # Kafka's name
+        return "error"
+    return read_word("reset", reset, ("earliest", "latest", "error"))
+
+
+def _read_commit(commit: Any) -> float | None:
+    """Return the seconds between automatic commits, or ``None`` for no such commits."""
+    number = to_number(commit)
+    if isinstance(commit, str) and number == 0:  # this can mean "never" as well as "at once"
+        raise argument_error("commit", commit, "False for no commits, or a number of seconds")
+    if type(number) is not int:  # 0 and 1 are seconds
+        match to_flag(to_word(commit, ("none", "null"))):
+            case True:
+                return 1.0  # so that a crash repeats few records
+            case False | None | "none" | "null":
+                return None
+    return arguments.read_interval("commit", commit, 5.0)
+
+
+def _read_on_rebalance(function: Any) -> Any:
+    if function is not None and (not callable(function) or iscoroutinefunction(function)):
+        advice = "define it with def, not async def, and with the parameters (revoked, gained)"
+        raise argument_error("on_rebalance", function, "a regular function", advice)
+    return function

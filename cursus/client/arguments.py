@@ -34,8 +34,8 @@ def read_name(name: str, value: Any) -> str:
     """Return a name as the broker knows it. It can also be bytes, a number, an enum or a UUID."""
     if type(value) is str:
         return value
-    if isinstance(value, list | tuple) and len(value) == 1:  # as Kafka's consumers take a topic
-        return read_name(name, value[0])
+    if isinstance(value, list | tuple | set) and len(value) == 1:  # as Kafka's consumers take it
+        return read_name(name, *value)
     is_text = isinstance(value, str | bytes | UserString | Enum)
     if value is None or isinstance(value, bool) or (isinstance(value, Iterable) and not is_text):
         raise argument_error(name, value, "one name")
@@ -132,14 +132,7 @@ def read_compression(compression: Any) -> Compression:
     return Compression[read_word("compression", compression or "none", names).upper()]
 
 
-def read_interval(
-    name: str, value: Any, default: float, *, positive: bool = False, needed: bool = True
-) -> float:
-    """Return the seconds of a setting. ``positive`` refuses 0, where it cannot work."""
-    seconds: float = read_duration(name, value, default)
-    if positive and seconds == 0:
-        raise argument_error(name, value, "more than 0 seconds", 'for "never", pass math.inf')
-    return seconds
+read_interval = read_duration
 
 
 def read_acks(acks: Any) -> Literal["0", "1", "all"]:

@@ -126,7 +126,7 @@ def read_integer(
     raise argument_error(name, value, f"a whole number{limit}")
 
 
-def read_duration(name: str, value: Any, default: Any = None) -> Any:
+def read_duration(name: str, value: Any, default: Any = None, *, positive: bool = False) -> Any:
     """Return a number or a ``timedelta`` as seconds, or ``default`` for ``None``.
 
     A negative duration is refused, because other libraries take -1 to mean "never". So is a number
@@ -137,8 +137,10 @@ def read_duration(name: str, value: Any, default: Any = None) -> Any:
     seconds = value.total_seconds() if isinstance(value, timedelta) else to_number(value)
     if not _is_number(seconds):
         raise argument_error(name, value, "a number of seconds or a timedelta")
-    if seconds < 0:
-        raise argument_error(name, value, "0 seconds or more", 'for "never", pass math.inf')
+    if seconds < 0 or (positive and seconds == 0):
+        expected = "more than 0 seconds" if positive else "0 seconds or more"
+        advice = "for no limit, pass math.inf" if name.endswith("timeout") else ""
+        raise argument_error(name, value, expected, advice)
     if not isinstance(value, timedelta | Seconds) and _looks_like_milliseconds(name, seconds):
         raise ArgumentError(
             f"{name} is in seconds, but {seconds} looks like milliseconds; pass {seconds / 1000:g} "

@@ -1,144 +1,167 @@
-"""Values from aiokafka, JSON and the environment, for the clients, the engine and the inspector."""
+"""An argument of the client gets its one plain meaning, or raises an error that names it."""
 
 import asyncio
-from contextlib import contextmanager
+import math
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from itertools import count
+from uuid import UUID
 
+import numpy as np
 import pytest
 
-import cursus
-import inspect_db
 from cursus import client as aio
-from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.settings import Settings
 from cursus.client.sync import Client, Consumer, EventStore, Producer
-from cursus.formats.record import Record
-from cursus.storage.log_settings import LogSettings
+from cursus.formats.arguments import ArgumentError
 from cursus.testing import Broker
-from inspect_db.failure import Failure
 
 ALL = [0, 1, 2]
-#: The call, its arguments, its result or exception, and the text of its one warning or its error.
-TABLE = [
-    ("commit", {"commit": False}, 0, ""),
-    ("commit", {"commit": "False"}, 0, ""),
-    ("commit", {"commit": "5", "heartbeat": "3"}, 3, ""),
-    ("commit", {"commit": 0}, 3, ""),
-    ("commit", {"commit": True}, 3, ""),
-    ("commit", {"heartbeat": 3000}, 3, "it means 50 minutes; for 3000 ms, pass 3"),
-    ("commit", {"heartbeat": timedelta(seconds=3000), "commit": 3600}, 3, ""),
-    ("commit", {"commit": "5000"}, 3, "commit='5000' is not in milliseconds"),
-    ("commit", {"commit": -1}, 3, "commit=-1"),
-    ("commit", {"commit": "0"}, TypeError, "commit must"),
-    ("commit", {"on_rebalance": object()}, TypeError, "on_rebalance must"),
-    ("commit", {"start": 2}, 3, "start=2"),
-    ("commit_offsets", {"offsets": {("three", 0): 2}}, 2, ""),
-    ("commit_offsets", {"offsets": {("out", 0): 2}}, aio.InvalidRequest, "partitions of 'three'"),
-    ("commit_offsets", {"offsets": {0: (2, "")}}, aio.InvalidRequest, "offsets must"),
-    ("read", {"start": "EARLIEST", "reset": "none", "push": "false"}, ALL, ""),
-    ("read", {"start": "LATEST"}, ALL, "start="),
-    ("read", {"start": "2"}, ALL, "start="),
-    ("read", {"start": {"0": 2}}, ALL, "start="),
-    ("read", {"start": {0: 2}}, [2], ""),
-    ("read", {"reset": "newest"}, ALL, "reset="),
-    ("read", {"until": True}, ALL, "until="),
-    ("read", {"committed_only": "false"}, ALL, "it counts as True"),
-    ("read", {"partitions": ["0"]}, ALL, ""),
-    ("read", {"partitions": 1}, TypeError, "partitions must"),
-    ("read", {"commit": "unused", "heartbeat": "unused"}, ALL, ""),
-    ("read", {"on_rebalance": print}, ALL, "on_rebalance"),
-    ("read", {"topic": ["three"]}, ALL, ""),
-    ("read", {"topic": ["three", "out"]}, aio.NotFound, "topic must be one name"),
+#: The call, its arguments, and its result.
+MEANINGS = [
+    ("commit", {"commit": False}, 0),
+    ("commit", {"commit": "False"}, 0),
+    ("commit", {"commit": "none"}, 0),
+    ("commit", {"commit": "5", "heartbeat": "3"}, 3),
+    ("commit", {"commit": 0, "handover_timeout": 0}, 3),
+    ("commit", {"commit": True}, 3),
+    ("commit", {"heartbeat": timedelta(seconds=3000), "commit": 3600}, 3),
+    ("commit", {"commit": 1800, "handover_timeout": math.inf}, 3),
+    ("commit_offsets", {"offsets": {("three", 0): 2}}, 2),
+    ("commit_offsets", {"offsets": {"0": np.int64(2)}}, 2),
+    ("read", {"start": "EARLIEST", "reset": "none", "push": "false"}, ALL),
+    ("read", {"start": "2"}, [2]),
+    ("read", {"start": np.int64(2)}, [2]),
+    ("read", {"start": {"0": "2"}}, [2]),
+    ("read", {"start": {("three", 0): 2.0}}, [2]),
+    ("read", {"start": {0: 2}, "partitions": {0: 2}}, [2]),
+    ("read", {"partitions": ["0"], "commit": None}, ALL),
+    ("read", {"topic": ["three"]}, ALL),
+    ("read", {"wait": "9", "max_records": "2"}, [0, 1]),
+    ("read", {"wait": Decimal(9), "max_records": np.int64(2)}, [0, 1]),
+    ("read_to_end", {"start": "LATEST", "until": "End"}, []),
+    ("produce", {"acks": 0}, False),
+    ("produce", {"acks": 1, "idempotent": "false"}, True),
+    ("produce", {"acks": -1, "idempotent": np.True_}, True),
+    ("produce", {"linger": "0.001", "timeout": timedelta(seconds=9)}, True),
+    ("produce", {"timeout": math.inf}, True),
+    ("produce", {"batch_records": "9", "batch_bytes": 1e6, "buffer_bytes": "999"}, True),
+    ("produce", {"partitioner": None, "key": "k"}, True),
+    ("produce", {"partition": "0"}, True),
+    ("produce", {"topic": ["out"]}, True),
+    ("produce_async", {"topic": ["out"], "key": "k"}, 0),
+    ("produce_async", {"topic": ("out",)}, 0),
+    ("connect", {"timeout": "9", "refresh": "9", "reconnect_timeout": "inf"}, 1),
+    ("connect", {"timeout": math.inf, "refresh": 9999}, 1),
+    ("connect", {"timeout": 86_400, "refresh": 5400}, 1),
+    ("connect", {"compression": None, "tls": None, "principal": None, "token": None}, 1),
+    ("connect", {"compression": "GZIP", "listed": 1}, 1),
+    ("create", {"partitions": 2.0, "idempotent": 1, "retention_hours": "5"}, (2, True, 5)),
+    ("restrict", {"read_acl": "alice"}, ("alice",)),
+    ("restrict", {"read_acl": {"alice": 1}.keys()}, ("alice",)),
+    ("restrict", {"read_acl": [b"alice", "bob"]}, ("alice", "bob")),
+    ("transact", {"transactional_id": UUID(int=7), "key": None, "partition": -1}, b""),
+    ("transact", {"key": "k", "partition": "0"}, b"k"),
+    ("send_offsets", {"offsets": {("three", 0): "2"}}, 2),
+    ("append", {"version": 1.0, "metadata": None, "event_type": None, "unique": "false"}, 1),
+    ("read_events", {"snapshot": "false"}, [1, 2]),
+    ("read_events", {"from_version": "1", "snapshot": None}, [2]),
+]
+#: The call, its arguments, and a part of the message of its ``ArgumentError``.
+REFUSALS = [
+    (
+        "commit",
+        {"heartbeat": 3000},
+        "pass 3 for 3000 ms, or timedelta(seconds=3000) for 50 minutes",
+    ),
+    ("commit", {"heartbeat": 0}, "heartbeat must be more than 0 seconds"),
+    ("commit", {"heartbeat": True}, "heartbeat must be a number of seconds"),
+    ("commit", {"commit": "5000"}, "commit is in seconds"),
+    ("commit", {"commit": -1}, "commit must be False for no commits"),
+    ("commit", {"commit": "0"}, "commit must be False for no commits"),
+    ("commit", {"commit": math.nan}, "commit must be a number of seconds"),
+    ("commit", {"handover_timeout": -1}, "for no limit, pass math.inf"),
+    ("commit", {"on_rebalance": object()}, "on_rebalance must be a regular function"),
+    ("commit", {"on_rebalance": asyncio.sleep}, "not async def"),
+    ("commit", {"start": 2}, "with a group, start must be"),
+    ("commit", {"start": {0: 2}}, "cursus offset reset"),
+    ("commit", {"partitions": [0]}, "leave out partitions or group"),
+    ("commit_offsets", {"offsets": {("out", 0): 2}}, "a partition of 'three'"),
+    ("commit_offsets", {"offsets": {0: (2, "")}}, "offsets[0] must be a whole number"),
+    ("commit_offsets", {"offsets": {0: True}}, "offsets[0] must be a whole number"),
+    ("commit_offsets", {"offsets": {0: 1, "0": 2}}, "two entries for partition 0"),
+    ("read", {"start": datetime(2030, 1, 1, tzinfo=UTC)}, "client.offsets_since(topic, time)"),
+    ("read", {"start": "newest"}, "start must be"),
+    ("read", {"start": -1}, "start must be"),
+    ("read", {"start": True}, "start must be"),
+    ("read", {"start": {0: 1.5}}, "start[0] must be"),
+    ("read", {"start": {"three": 2}}, "each key of start must be"),
+    ("read", {"reset": "newest"}, 'reset must be "earliest", "latest" or "error"'),
+    ("read", {"reset": None}, "reset must be"),
+    ("read", {"until": True}, 'until must be "end" or None'),
+    ("read", {"until": 0}, "until must be"),
+    ("read", {"committed_only": "read_uncommitted"}, "committed_only must be True or False"),
+    ("read", {"push": 2}, "push must be True or False"),
+    ("read", {"partitions": 1}, "partitions must be a list"),
+    ("read", {"partitions": []}, "partitions is empty"),
+    ("read", {"partitions": [False]}, "each entry of partitions must be"),
+    ("read", {"partitions": {0: 2}}, "pass the offsets of the partitions as start"),
+    ("read", {"group": False}, "group must be one name"),
+    ("read", {"heartbeat": "often"}, "heartbeat must be"),
+    ("read", {"on_rebalance": print}, "on_rebalance needs a group"),
+    ("read", {"topic": ["three", "out"]}, "one consumer and one group for each topic"),
+    ("read", {"topic": None}, "topic must be one name"),
+    ("read", {"wait": -1}, "for no limit, pass math.inf"),
+    ("read", {"wait": 30_000}, "pass 30 for 30000 ms"),
+    ("read", {"wait": math.nan}, "timeout must be"),
+    ("produce", {"acks": "many"}, 'acks must be "0", "1" or "all"'),
+    ("produce", {"acks": True}, "acks must be"),
+    ("produce", {"timeout": 30_000.0}, "pass 30 for 30000 ms"),
+    ("produce", {"linger": -1}, "linger must be 0 seconds or more"),
+    ("produce", {"batch_bytes": "1MB"}, "batch_bytes must be"),
+    ("produce", {"partitioner": "round_robin"}, "partitioner must be"),
+    ("produce", {"key": 7}, "key must be bytes or str, not int; pass str(key)"),
+    ("produce", {"key": 0}, "key must be bytes or str"),
+    ("produce", {"topic": ["out", "three"]}, "topic must be one name"),
+    ("produce_async", {"key": 0, "topic": "out"}, "key must be bytes or str"),
+    ("produce_async", {"topic": ["out", "three"]}, "topic must be one name"),
+    ("connect", {"refresh": 300_000}, "pass 300 for 300000 ms"),
+    ("connect", {"compression": "zstd"}, "compression must be"),
+    ("connect", {"reconnect_timeout": "never"}, "reconnect_timeout must be"),
+    ("connect", {"timeout": "9s"}, "timeout must be"),
+    ("connect", {"timeout": 0}, "timeout must be more than 0 seconds"),
+    ("connect", {"tls": "false"}, "tls must be"),
+    ("connect", {"tls": {}}, "tls must be"),
+    ("connect", {"tls": ("cert.pem", "key.pem")}, "tls must be"),
+    ("connect", {"principal": "hr", "token": 7}, "token must be a str, not int"),
+    ("connect", {"listed": 2}, "address must be"),
+    ("pass_address", {"kind": Producer}, "client must be"),
+    ("pass_address", {"kind": aio.Producer}, "client must be"),
+    ("create", {"partitions": True}, "partitions must be a whole number"),
+    ("create", {"retention_hours": 1.5}, "retention_hours must be a whole number"),
+    ("create", {"idempotent": "maybe"}, "idempotent must be True or False"),
+    ("restrict", {"read_acl": [None]}, "each entry of read_acl must be one name"),
+    ("restrict", {"read_acl": True}, "read_acl must be a list of names"),
+    ("call", {"method": "delete_topic", "topic": "out", "missing_ok": "sure"}, "missing_ok must"),
+    ("call", {"method": "register_group", "group": ["a", "b"], "topic": "out"}, "group must"),
+    ("call", {"method": "committed", "group": "g", "topic": "out", "partition": -1}, "partition"),
+    ("call", {"method": "fence", "transactional_id": None}, "transactional_id must be one name"),
+    ("transact", {"key": 0}, "key must be bytes or str"),
+    ("transact", {"partition": -2}, "partition must be a whole number from 0 upwards"),
+    ("send_offsets", {"offsets": [2]}, "offsets must be a mapping"),
+    ("append", {"version": True}, "version must be a whole number"),
+    ("append", {"version": 1, "metadata": {}}, "metadata must be"),
+    ("append", {"version": 1, "unique": "id"}, "unique must be True or False"),
+    ("append", {"version": 1, "event_type": ["a", "b"]}, "event_type must be one name"),
+    ("read_events", {"snapshot": "newest"}, "snapshot must be True or False"),
+]
+#: The call, its arguments, and the error of a request that the protocol or the broker refuses.
+FAILED_REQUESTS = [
     ("read", {"topic": "out", "group": "default-group"}, aio.Conflict, "only one topic"),
-    ("read", {"wait": "9", "max_records": "2"}, [0, 1], ""),
-    ("produce", {"acks": 0}, False, ""),
-    ("produce", {"acks": 1, "idempotent": "false"}, True, ""),
-    ("produce", {"acks": -1, "idempotent": True}, True, ""),
-    ("produce", {"acks": "many"}, aio.InvalidRequest, "acks"),
-    ("produce", {"linger": "0.001", "timeout": timedelta(seconds=9)}, True, ""),
-    ("produce", {"timeout": 30_000}, True, "for 30000 ms, pass 30"),
-    ("produce", {"batch_records": "9", "batch_bytes": 1e6, "buffer_bytes": "999"}, True, ""),
-    ("produce", {"batch_bytes": "1MB"}, TypeError, "batch_bytes must"),
-    ("produce", {"partitioner": None, "key": "k"}, True, ""),
-    ("produce", {"partitioner": "round_robin"}, True, "partitioner="),
-    ("produce", {"partition": "0"}, True, ""),
-    ("produce", {"key": 7}, TypeError, "key must"),
-    ("produce", {"topic": ["out"]}, True, ""),
-    ("produce", {"topic": ["out", "three"]}, TypeError, "topic must be one name"),
-    ("produce_async", {"topic": ["out"], "key": "k"}, 0, ""),
-    ("produce_async", {"topic": ("out",)}, 0, ""),
-    ("produce_async", {"topic": ["out", "three"]}, TypeError, "topic must be one name"),
-    ("connect", {"timeout": "9", "refresh": "9", "reconnect_timeout": "inf"}, 1, ""),
-    ("connect", {"compression": None, "tls": None, "principal": None, "token": None}, 1, ""),
-    ("connect", {"refresh": 300_000, "timeout": 9999}, 1, "refresh=300000"),
-    ("connect", {"compression": "zstd"}, KeyError, "compression must"),
-    ("connect", {"reconnect_timeout": "never"}, 1, "reconnect_timeout="),
-    ("connect", {"timeout": "9s"}, TypeError, "timeout must"),
-    ("connect", {"tls": "false"}, TypeError, "tls must"),
     ("connect", {"tls": "true"}, aio.ConnectionFailed, "TLS"),
-    ("connect", {"principal": "hr", "token": 7}, TypeError, "token must"),
-    ("connect", {"listed": 1}, 1, ""),
-    ("connect", {"listed": 2}, TypeError, "address must"),
-    ("pass_address", {"kind": Producer}, TypeError, "client must"),
-    ("pass_address", {"kind": aio.Producer}, TypeError, "client must"),
-    ("pass_address", {"kind": cursus.Producer}, TypeError, "config must"),
-    ("create", {"partitions": 2.0, "idempotent": 1, "retention_hours": "5"}, (2, True, 5), ""),
     ("create", {"partitions": 1, "read_acl": ["hr"]}, aio.InvalidRequest, "needs write_acl"),
-    ("append", {"version": 1.0, "metadata": None, "unique": "false"}, 1, ""),
-    ("append", {"version": 1, "metadata": {}}, TypeError, "metadata must"),
     ("append", {"version": 2}, aio.VersionConflict, '": the next version is 1; read'),
     ("append", {"version": 1, "event_type": "a key=b"}, aio.InvalidRequest, "event_type cannot"),
-    ("official", {"linger_ms": "1", "idempotent": "false"}, 1, ""),
-    ("official", {"linger_ms": 1_000_000}, 1, ""),
-    ("official", {"max_inflight_requests": 1}, 1, "max_inflight_requests"),
-    ("official", {"tls_key_path": "key.pem"}, 1, "not encrypted"),
-    ("settings", {}, (-1, 64 << 20, 1), ""),
-    ("settings", {"storage_min_free_bytes": "9", "storage_min_free_percent": 2}, (-1, 9, 2), ""),
-    ("settings", {"storage_min_free_bytes": "1GB"}, (-1, 64 << 20, 1), "storage_min_free_bytes="),
-    ("settings", {"min_free_bytes": 5, "storage_min_free_bytes": 9}, (-1, 5, 1), ""),
-    ("settings", {"retention_hours": -1}, (-1, 64 << 20, 1), "did you mean log_retention_hours"),
-    ("settings", {"log_retention_hours": "-1"}, (-1, 64 << 20, 1), ""),
-    ("settings", {"log_retention_hours": "24"}, (-1, 64 << 20, 1), "deletes nothing"),
-    ("settings", {"log_retention_hours": None}, (-1, 64 << 20, 1), "-1 is used"),
-    ("settings", {"max_topics": "5"}, (-1, 64 << 20, 1), "max_topics="),
-    ("settings", {"enable_sasl": True}, (-1, 64 << 20, 1), "enable_sasl"),
-    ("settings", {"log_segment_bytes": "1GB"}, TypeError, "log_segment_bytes must"),
-    ("log_settings", {"log_segment_bytes": "1", "log_index_size_bytes": 1e3}, (0, 1, 2), ""),
-    ("log_settings", {"min_free_bytes": None, "min_free_percent": "0"}, (0,), ""),
-    ("log_settings", {"channel_buffer_size": "1k"}, (0,), "channel_buffer_size="),
-    ("log_settings", {"log_retention_bytes": "1"}, (0,), "log_retention_bytes="),
-    ("log_settings", {"log_cleanup_policy": "compact"}, (0,), "pass cleanup_policy"),
-    ("store_offsets", {"offsets": {"0": "2"}, "partition_count": "1"}, {0: 2}, ""),
-    ("store_offsets", {"offsets": {0.0: 2.0}, "partition_count": 1.0}, {0: 2}, ""),
-    ("store_offsets", {"offsets": {0: 1.5}}, {0: 1}, "offset=1.5"),
-    ("store_offsets", {"offsets": {0: None}}, TypeError, "offset must"),
-    ("store_offsets", {"offsets": {("t", 0): 2}}, TypeError, "partition must"),
-    ("store_offsets", {"offsets": 2}, TypeError, "offsets must"),
-    ("read_log", {"partition": "0", "offset": "1", "end": "2", "max_records": None}, [1], ""),
-    ("read_log", {"method": "records", "offset": "1", "end": "inf"}, [1, 2], ""),
-    ("read_log", {"offset": 1.5}, [2], "offset=1.5"),
-    ("read_log", {"offset": "latest"}, TypeError, "offset must"),
-    ("truncate_log", {"offset": 1.0}, range(1, 2), ""),
-    ("truncate_log", {"offset": "1"}, TypeError, "offset must"),
-    ("embed", {"partitions": "2", "idempotent": 1, "event_sourcing": "false"}, (2, True, 0), ""),
-    ("embed", {"partitions": 1, "retention_hours": 1.5}, (1, False, 2), "retention_hours="),
-    ("embed", {"partitions": None}, TypeError, "partitions must"),
-    ("build", {"config": "broker.yaml", "jobs": "1", "payload_bytes": "9"}, "refuses", ""),
-    ("build", {"as_of": datetime(2030, 1, 1, tzinfo=UTC), "hashes": "false"}, "starts_clean", ""),
-    ("build", {"as_of": 1_800_000_000}, "starts_clean", "as_of="),
-    ("build", {"config": "missing.yaml"}, TypeError, "config cannot"),
-    ("build", {"query": "select 1"}, Failure, "sql()"),
 ]
-
-
-@contextmanager
-def store_three_records(settings=None):
-    with BlockingRuntime.start("logs", settings) as runtime:
-        runtime.storage.create_topic("t", {"partitions": 1})
-        for _ in ALL:
-            runtime.storage.publish("t", 0, [Record(payload=b"a")])
-        yield runtime.storage
 
 
 class Calls:
@@ -162,6 +185,10 @@ class Calls:
         with Consumer(self.client, topic, **options) as consumer:
             return [item.offset for item in consumer.get_many(wait, max_records=max_records)]
 
+    def read_to_end(self, **options):
+        with Consumer(self.client, "three", **{"until": "end", **options}) as consumer:
+            return [item.offset for item in consumer]
+
     def produce(self, topic="out", key=None, partition=None, **options):
         with Producer(self.client, **options) as producer:
             return producer.send(topic, "a", key=key, partition=partition).offset is not None
@@ -184,54 +211,36 @@ class Calls:
         topic = self.client.create_topic(next(self.names), **options)
         return topic.partitions, topic.idempotent, topic.retention_hours
 
+    def restrict(self, **options):
+        return self.client.create_topic(next(self.names), 1, write_acl=[], **options).read_acl
+
+    def call(self, method, **options):
+        return getattr(self.client, method)(**options)
+
+    def transact(self, transactional_id="t", **options):
+        self.client.create_topic(topic := next(self.names), 1)
+        with self.client.transaction(transactional_id) as transaction:
+            transaction.send(**{"topic": topic, "value": "a", **options})
+        with Consumer(self.client, topic) as consumer:
+            return consumer.get(9).key
+
+    def send_offsets(self, offsets):
+        group = next(self.names)
+        with Consumer(self.client, "three", group=group, commit=None) as consumer:
+            member = consumer.inner.assignment
+            with self.client.transaction(group) as transaction:
+                transaction.send_offsets("three", group, member.member, member.generation, offsets)
+        return self.client.committed(group, "three", 0)
+
+    def read_events(self, **options):
+        store, key = EventStore(self.client, "events"), next(self.names)
+        for version in (1, 2):
+            store.append(key, "a", version=version)
+        store.save_snapshot(key, "state", version=1)
+        return [event.aggregate_version for event in store.read(key, **options).events]
+
     def append(self, **options):
         return EventStore(self.client, "events").append(next(self.names), "a", **options).version
-
-    def official(self, **options):
-        with cursus.Producer(cursus.ProducerConfig("out", [self.address], **options)) as producer:
-            producer.send("a")
-        return producer.unique_ack_count
-
-    def settings(self, **options):
-        log = Settings.from_settings(options).log
-        return log.log_retention_hours, log.min_free_bytes, log.min_free_percent
-
-    def log_settings(self, **options):
-        with store_three_records(Settings(LogSettings(**options))) as storage:
-            return storage.partition("t", 0).segments
-
-    def store_offsets(self, offsets, partition_count=1):
-        with store_three_records() as storage:
-            storage.register_group("g", "t", partition_count)
-            storage.commit_offsets("g", "t", offsets)
-        with BlockingRuntime.start("logs") as runtime:
-            return runtime.storage.groups["g"].offsets["t"]
-
-    def read_log(self, partition=0, method="read", **options):
-        with store_three_records() as storage:
-            read = getattr(storage.partition("t", partition), method)
-            return [record.offset for record in read(**options)]
-
-    def truncate_log(self, offset):
-        with store_three_records() as storage:
-            storage.partition("t", 0).truncate(offset)
-            return storage.publish("t", 0, [Record(payload=b"b")])
-
-    def embed(self, **options):
-        with BlockingRuntime.start("logs") as runtime:
-            runtime.storage.create_topic("t", options)
-        with BlockingRuntime.start("logs") as runtime:
-            topic = runtime.storage.topics["t"]
-        return topic.partitions, topic.idempotent, topic.policy.retention_hours
-
-    def build(self, query="topics", **options):
-        self.embed()
-        with open("broker.yaml", "w") as file:
-            file.write("max_topics: 1")
-        verdict = inspect_db.build("logs", "logs.db", **options).verdict
-        with inspect_db.open("logs.db") as database:
-            database.query(query)
-        return verdict
 
 
 @pytest.fixture(scope="module")
@@ -245,25 +254,45 @@ def calls(tmp_path_factory):
         yield Calls(broker.address, client)
 
 
-@pytest.fixture(autouse=True)
-def _in_empty_directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def for_rows(table, *names):
+    ids = ["-".join([call, *options]) for call, options, *_ in table]
+    return pytest.mark.parametrize(("call", "options", *names), table, ids=ids)
 
 
-def rows(*, failing):
-    chosen = [row for row in TABLE if isinstance(row[2], type) == failing]
-    ids = ["-".join([call, *options]) for call, options, *_ in chosen]
-    return pytest.mark.parametrize(("call", "options", "result", "text"), chosen, ids=ids)
-
-
-@rows(failing=False)
-def test_a_value_gets_its_meaning_or_one_warning(calls, caplog, call, options, result, text):
+@for_rows(MEANINGS, "result")
+def test_a_plain_value_gets_its_meaning_without_a_warning(calls, caplog, call, options, result):
     assert getattr(calls, call)(**options) == result
-    assert [text in message for message in caplog.messages] == [True] * bool(text)
+    assert caplog.messages == []
 
 
-@rows(failing=True)
-def test_an_unusable_value_keeps_its_exception_and_is_named(calls, call, options, result, text):
-    with pytest.raises(result) as error:
+@for_rows(REFUSALS, "text")
+def test_any_other_value_is_refused_by_name(calls, call, options, text):
+    with pytest.raises(ArgumentError) as error:
         getattr(calls, call)(**options)
     assert text in str(error.value)
+
+
+@for_rows(FAILED_REQUESTS, "kind", "text")
+def test_a_failed_request_names_its_cause(calls, call, options, kind, text):
+    with pytest.raises(kind) as error:
+        getattr(calls, call)(**options)
+    assert text in str(error.value)
+
+
+@pytest.mark.parametrize(("value", "expected"), [("false", False), (None, True), ("", True)])
+def test_only_a_plain_no_turns_committed_only_off(value, expected):
+    consumer = aio.Consumer(aio.Client("127.0.0.1:1"), "three", committed_only=value)
+    assert consumer._options.committed_only is expected
+
+
+def test_a_deadline_that_has_passed_is_a_timeout(calls):
+    with pytest.raises(TimeoutError):
+        calls.read(start="latest", wait=-0.25)
+
+
+def test_an_abort_with_a_refused_timeout_leaves_the_transaction_open(calls):
+    with calls.client.transaction("open") as transaction:
+        transaction.send("out", "a")
+        with pytest.raises(ArgumentError, match="timeout must be"):
+            transaction.abort(timeout="5s")
+    assert calls.client.transaction_status("open").state == "committed"

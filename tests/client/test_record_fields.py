@@ -16,7 +16,7 @@ from cursus import client as aio
 from cursus import errors as official
 from cursus.client import Extras, InvalidRequest, RecordsLost
 from cursus.client.sync import Client, Consumer, EventStore, Producer
-from cursus.formats.arguments import warn_of_raw_bytes
+from cursus.formats.arguments import ArgumentError
 from cursus.testing import Broker
 
 LONG = 65_536
@@ -60,7 +60,7 @@ def send_between_others(client, **odd):
         (Extras(metadata="é"), ("", 0, 0, b"\xc3\xa9")),
         (Extras(None, None, None, None), ("", 0, 0, b"")),
         (Extras(b"Paid", "2", 3.0, bytearray(b"m")), ("Paid", 2, 3, b"m")),
-        (Extras("\udcff", np.int32(2), True, {}), ("\udcff", 2, 1, b"")),
+        (Extras("\udcff", np.int32(2), 1, ""), ("\udcff", 2, 1, b"")),
         (Extras(np.str_("Paid"), metadata=np.bytes_(b"m")), ("Paid", 0, 0, b"m")),
         (
             Extras("e" * 65_535, 2**32 - 1, 2**64 - 1, b"m" * 65_535),
@@ -84,6 +84,8 @@ def test_extras_with_a_clear_meaning_are_stored(client, extras, expected):
         (Extras("\ud800"), "event_type must"),
         (Extras(schema_version=2**32), "schema_version must"),
         (Extras(schema_version=1.5), "schema_version must"),
+        (Extras(aggregate_version=True), "aggregate_version must"),
+        (Extras(metadata=0), "metadata must be bytes or str, not int"),
         (Extras(aggregate_version=-1), "aggregate_version must"),
         ({"event_type": "Paid"}, "extras must be an Extras"),
     ],
@@ -163,26 +165,55 @@ def test_a_misread_key_names_the_rule(store, key, rule):
         store.append(key, "a", version=1)
 
 
-def test_a_numpy_id_keeps_its_bytes_and_warns_once(store, caplog):
-    warn_of_raw_bytes.cache_clear()
+def test_the_advice_for_a_numpy_id_finds_the_events_under_its_raw_bytes(store):
+    store.append(b"\7\0\0\0\0\0\0\0", "a", version=1)
     key = np.int64(7)
-    for version in (1, 2):
-        store.append(key, "a", version=version)
-    assert store.read(bytes(memoryview(key))).events[1].key == b"\7\0\0\0\0\0\0\0"
-    assert ["key has the type int64" in text for text in caplog.messages] == [True]
+    with pytest.raises(ArgumentError, match=r"str\(key\).*bytes\(memoryview\(key\)\)"):
+        store.append(key, "b", version=2)
+    assert store.version(bytes(memoryview(key))) == 1
 
 
 @pytest.mark.parametrize(
-    ("values", "warnings"),
+    ("value", "advice"),
     [
-        ([np.float64(1), np.True_, np.datetime64("2030"), np.array(7), ctypes.c_int(7)], 5),
-        ([bytearray(b"a"), memoryview(b"a"), array.array("i", [7]), ctypes.c_char(b"a")], 0),
-        ([np.bytes_(b"a"), np.void(b"a"), np.arange(3), np.array([7]), np.str_("a")], 0),
+        (0, "pass str(value)"),
+        (np.float64(1), "raw bytes"),
+        (np.True_, "raw bytes"),
+        (np.datetime64("2030"), "raw bytes"),
+        (np.array(7), "raw bytes"),
+        (np.array("a lamp"), "raw bytes"),
+        (ctypes.c_int(7), "raw bytes"),
+        (np.array(["a lamp", 3], dtype=object), "addresses"),
+        (np.array("a lamp", dtype=object), "addresses"),
+        (np.array([("a lamp", 3)], dtype="O,i")[0], "addresses"),
+        (memoryview(np.array([None])), "addresses"),
+        (ctypes.c_char_p(b"a lamp"), "addresses"),
+        (ctypes.c_wchar_p("a lamp"), "addresses"),
+        (ctypes.pointer(ctypes.c_int(7)), "addresses"),
+        (np.array(["2030"], dtype="datetime64[D]"), "encode it first"),
     ],
 )
-def test_only_a_scalar_value_warns(client, caplog, values, warnings):
-    warn_of_raw_bytes.cache_clear()
-    with Producer(client) as producer:
-        for value in values * 2:
-            producer.put("bills", value)
-    assert len(caplog.messages) == warnings
+def test_a_value_that_is_no_data_fails_alone(client, value, advice):
+    error, stored = send_between_others(client, value=value)
+    assert type(error) is ArgumentError
+    assert advice in str(error)
+    assert list(stored) == [b"before", b"after"]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (bytearray(b"a"), b"a"),
+        (memoryview(b"a"), b"a"),
+        (array.array("h", [7]), b"\7\0"),
+        (ctypes.c_char(b"a"), b"a"),
+        (np.bytes_(b"a"), b"a"),
+        (np.void(b"a"), b"a"),
+        (np.str_("a"), b"a"),
+        (np.array([7], dtype="<i2"), b"\7\0"),
+        (np.array([0], dtype="complex64"), bytes(8)),
+        (np.array([(7,)], dtype=[("Oz", "u1")]), b"\7"),
+    ],
+)
+def test_a_buffer_is_stored_as_its_bytes(client, value, expected):
+    assert list(send_between_others(client, value=value)[1]) == [b"before", expected, b"after"]

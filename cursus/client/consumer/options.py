@@ -7,9 +7,11 @@ from typing import Any, Literal
 
 from cursus.client import arguments
 from cursus.client.consumer.fetcher import Reset
+from cursus.client.refusal_text import GROUP_PER_TOPIC
 from cursus.formats.arguments import (
     ArgumentError,
     argument_error,
+    read_duration,
     read_flag,
     read_word,
     to_flag,
@@ -63,6 +65,8 @@ def read_options(
     handover_timeout: Any,
 ) -> Options:
     """Return what the arguments mean. Raises ``ArgumentError``."""
+    if isinstance(topic, list | tuple | set) and len(topic) > 1:
+        raise argument_error("topic", topic, "one name", f"to read several, {GROUP_PER_TOPIC}")
     topic = arguments.read_topic(topic)
     options = Options(
         topic=topic,
@@ -74,9 +78,9 @@ def read_options(
         committed_only=read_flag("committed_only", committed_only, default=True),
         push=read_flag("push", push),
         commit=_read_commit(commit),
-        heartbeat=arguments.read_interval("heartbeat", heartbeat, 3.0, positive=True),
+        heartbeat=read_duration("heartbeat", heartbeat, 3.0, positive=True),
         on_rebalance=_read_on_rebalance(on_rebalance),
-        handover_timeout=arguments.read_interval("handover_timeout", handover_timeout, 10.0),
+        handover_timeout=read_duration("handover_timeout", handover_timeout, 10.0),
     )
     if isinstance(partitions, Mapping) and not isinstance(options.start, Mapping):
         advice = "pass the offsets of the partitions as start"
@@ -143,7 +147,8 @@ def _read_reset(reset: Any) -> Any:
 def _read_commit(commit: Any) -> float | None:
     """Return the seconds between automatic commits, or ``None`` for no such commits."""
     number = to_number(commit)
-    if isinstance(commit, str) and number == 0:  # this can mean "never" as well as "at once"
+    # Both can mean "never" as well as "at once".
+    if number == -1 or (isinstance(commit, str) and number == 0):
         raise argument_error("commit", commit, "False for no commits, or a number of seconds")
     if type(number) is not int:  # 0 and 1 are seconds
         match to_flag(to_word(commit, ("none", "null"))):
@@ -151,7 +156,7 @@ def _read_commit(commit: Any) -> float | None:
                 return 1.0  # so that a crash repeats few records
             case False | None | "none" | "null":
                 return None
-    return arguments.read_interval("commit", commit, 5.0)
+    return float(read_duration("commit", commit))
 
 
 def _read_on_rebalance(function: Any) -> Any:

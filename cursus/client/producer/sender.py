@@ -367,20 +367,18 @@ class PartitionSender:
         if self._linger_done is not None and not self._linger_done.done():
             self._linger_done.set_result(None)
 
-    def expedite(self, generation: int) -> Batch | None:
-        """End the linger time of the batches up to a flush generation, and return the last one.
-
-        A flush calls this, and then waits for the returned batch. Flushes are numbered, and
-        ``generation`` is the number of this one. Batches with a higher number hold only later
-        records.
-        """
+    def find_last_batch(self, generation: int) -> Batch | None:
+        """Return the last batch with records up to a flush generation."""
         for batch in reversed(self._batches):
             if batch.generation <= generation:
-                if batch is self.batch:
-                    batch.skip_linger = True
-                    self._end_linger()
                 return batch
         return None
+
+    def expedite(self, generation: int) -> None:
+        """End the linger time of the batches up to a flush generation. Only the newest lingers."""
+        if self.batch is not None and self.batch is self.find_last_batch(generation):
+            self.batch.skip_linger = True
+            self._end_linger()
 
     async def _deliver_and_note_result(self, batch: Batch) -> None:
         failure = None
@@ -528,10 +526,12 @@ class PartitionSender:
         """If the task was cancelled or has failed, report an error for the remaining batches."""
         if task is not self._task:
             return
-        self._task = None
         error = cancelled_error(NotAccepted)
         error.__cause__ = None if task.cancelled() else task.exception()
-        self._fail_all(error)
+        try:
+            self._fail_all(error)
+        finally:  # for a commit in another thread, stay busy until the losses are counted
+            self._task = None
 
     def _fail_all(self, error: CursusError) -> None:
         while self._batches:

@@ -155,11 +155,15 @@ def read_seconds(name: str, value: Any, default: Any = None) -> Any:
     Programs compute this limit from a deadline, which may have passed. So any ``float`` is
     accepted as seconds, and a ``timedelta`` may be negative.
     """
+    if value is None:
+        return default
+    if type(value) is int and 0 <= value < _LIKELY_MILLISECONDS["timeout"]:  # a read must be fast
+        return value
     if isinstance(value, float) and not math.isnan(value):
         return value
     if isinstance(value, timedelta):
         return value.total_seconds()
-    return read_duration(name, value, default)
+    return read_duration(name, value)
 
 
 def _is_number(value: object) -> bool:

@@ -160,7 +160,8 @@ def _read_commit(commit: Any) -> float | None:
 
 
 def _read_on_rebalance(function: Any) -> Any:
-    if function is not None and (not callable(function) or iscoroutinefunction(function)):
-        advice = "define it with def, not async def, and with the parameters (revoked, gained)"
-        raise argument_error("on_rebalance", function, "a regular function", advice)
+    if not (function is None or callable(function)):
+        raise argument_error("on_rebalance", function, "a regular function of (revoked, gained)")
+    if iscoroutinefunction(function):
+        raise ArgumentError("on_rebalance is never awaited; define it with def, not async def")
     return function

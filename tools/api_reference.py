@@ -19,8 +19,7 @@ from cursus.client import sync
 MAIN_CLASSES = ("Client", "Producer", "Consumer", "Transaction", "EventStore", "Record")
 #: Members without an underscore that only the other parts of Cursus use.
 INTERNAL = {
-    "Client": "ask connect join leave unique_name",
-    "Consumer": "advance await_askers let_go progress ready rejoin require_transactional rewind",
+    "Client": "ask connect join leave list_components unique_name",
     "Database": "__init__",
     "Delivery": "__init__",
     "Transaction": "__init__",

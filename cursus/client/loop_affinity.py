@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from cursus.client.contexts import running_loop
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
-from cursus.client.introspection import running_loop
 from cursus.host.system import SAME_PROCESS, call_after_fork, detect_fork
 
 #: How long the close of a daemon waits for the parent to end.

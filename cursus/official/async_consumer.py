@@ -11,17 +11,21 @@ application asks for the next one. So a close must decide about the last record:
 * If another task closes it, the reader may still be working on the record. The client then stays
   usable, and the record is committed when the reader asks for the next one.
 
-The wrapped consumer makes that decision. This module only tells it which object the application
-has received, and whether the ``async with`` block has failed.
+The wrapped consumer makes that decision. These classes have no ``commit()``, so they read with
+``get()``, whose record a close commits even after a ``break``. For the same reason, they only warn
+where that consumer would raise ``no_progress``.
 """
 
+from collections.abc import Coroutine
+from inspect import markcoroutinefunction
 from types import TracebackType
-from typing import Literal, Self, cast
+from typing import Any, Final, Literal, Self, cast
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.arguments import Seconds
 from cursus.client.consumer.options import OFFSET_ZERO, Start
+from cursus.client.contexts import Closer
 from cursus.client.sync import ConsumerOptions
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import enum_text
@@ -34,6 +38,10 @@ from cursus.official.connecting import (
 )
 from cursus.official.errors import ConnectionError, ProtocolError, to_official_error
 from cursus.official.types import Message, TransactionalOffsetMetadata, message_of, text_of
+
+CLOSING_ADVICE: Final = (
+    "To commit them, call close() in the task or thread that reads, and not inside gather()"
+)
 
 
 def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
@@ -126,21 +134,33 @@ class AsyncConsumer:
             await self._client.close()
             raise to_official_error(error, refusal_is_connection_error=True) from error
 
-    async def close(self) -> None:
+    @markcoroutinefunction
+    def close(self) -> Coroutine[Any, Any, None]:
         """Commit the offsets, leave the group and close the connections.
 
         The current record is not committed if an exception is in flight. If another task
         closes the consumer, the record is committed when the reading loop asks for the next one.
         """
-        if self._consumer is not None:
-            await self._consumer.close()
+        return self._close(Closer.of_call())
+
+    async def _close(self, closer: Closer) -> None:
+        if (consumer := self._consumer) is None:
+            return
+        try:
+            await consumer._close(closer, None)
+        except CursusError as error:
+            raise to_official_error(error) from error
+        finally:
+            holders = consumer._cursor.holders
+            if holders is not None and (closer.context in holders or not holders.list_running()):
+                consumer._closing_rule.give_up(CLOSING_ADVICE)
             await self._disconnect()
 
     async def _disconnect(self) -> None:
         """Close the client, unless the reader may still need it to commit its last record."""
         assert self._consumer is not None
         assert self._client is not None
-        if self._consumer.cursor.has_unprocessed:
+        if self._consumer._cursor.has_unprocessed:
             # A closed client refuses requests. If we close only its socket, it reconnects when the
             # reader commits, and leaves nothing open if the reader never does.
             request_connection = self._client.shared
@@ -164,7 +184,7 @@ class AsyncConsumer:
         if consumer is None:
             raise StopAsyncIteration
         try:
-            record = await anext(consumer)
+            record = await consumer.get()
             self._assignment = consumer.assignment
             self._records_since_commit += 1
             if (
@@ -173,16 +193,12 @@ class AsyncConsumer:
             ):
                 self._records_since_commit = 1  # this record is not processed, so not committed yet
                 consumer.commit_soon()
-        except StopAsyncIteration:
-            await self._disconnect()
-            raise
         except CursusError as error:
+            if error.code == "consumer_ended":
+                await self._disconnect()
+                raise StopAsyncIteration from None
             raise to_official_error(error, refusal_is_connection_error=True) from error
-        decoded = message(record, consumer)
-        # This call may run in a temporary task, as under asyncio.wait(). To learn which task then
-        # has the record, the tracker watches for the first use of the record object. The
-        # application only ever sees ``decoded``, so watch that instead, and return it.
-        return consumer.cursor.commit_tracker.transfer_watch(record, decoded)
+        return message(record, consumer)
 
     async def anext(self) -> Message:
         """Return the next record."""
@@ -198,11 +214,6 @@ class AsyncConsumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._consumer is not None:
-            # Stop delivering, and find out who is closing. A thread that closes through
-            # run_coroutine_threadsafe() can be identified only once it waits for the result.
-            await self._consumer.await_askers()
-            # Mark the last record as processed if its reader is closing without an error. The
-            # close below then commits it.
-            self._consumer.let_go(failed=error is not None)
+        if self._consumer is not None and self._consumer._affinity.check_close():
+            self._consumer._closing_rule.apply(Closer.of_block(error), is_final=False)
         await self.close()

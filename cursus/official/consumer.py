@@ -10,10 +10,17 @@ record. The client then stays open for that last commit, and the loop closes it 
 """
 
 from collections.abc import Callable, Iterator
+from types import TracebackType
 from typing import Self
 
 from cursus.client import Assignment, CursusError, sync
-from cursus.official.async_consumer import consumer_options, message, offset_metadata
+from cursus.client.contexts import Closer
+from cursus.official.async_consumer import (
+    CLOSING_ADVICE,
+    consumer_options,
+    message,
+    offset_metadata,
+)
 from cursus.official.config import ConsumerConfig
 from cursus.official.connecting import (
     connect_arguments,
@@ -62,7 +69,8 @@ class Consumer:
             consumer = self._consumer or self._join_group()
             if self._closed:  # while it was joining
                 consumer.close()
-            for record in consumer:
+            # As in the official client, a close after a break commits the current record.
+            for record in consumer._iterate(is_loop=False):
                 self._assignment = consumer.inner.assignment
                 self._records_since_commit += 1
                 config = self._config
@@ -80,10 +88,6 @@ class Consumer:
             self._active_loops -= 1
             # close() may have left the client open for this loop, so the last loop closes it.
             if self._closed and not self._active_loops and self._consumer is not None:
-                # Log a warning if the last record stays uncommitted.
-                self._consumer.inner.cursor.commit_tracker.warn()
-                # A loop that exits early may not have processed its record, so do not commit it.
-                self._consumer.inner.abandon()
                 self._disconnect()
 
     def start(self, handler: Callable[[Message], object]) -> None:
@@ -96,7 +100,7 @@ class Consumer:
                 handler(received)
             except BaseException:
                 assert self._consumer is not None
-                self._consumer.inner.abandon()
+                self._consumer.abandon()
                 raise
 
     def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
@@ -116,24 +120,32 @@ class Consumer:
         """
         self._closed = True
         if self._consumer is not None:
-            self._consumer.close()
-            self._disconnect()
+            with official_errors():
+                try:
+                    self._consumer.close()
+                finally:
+                    self._disconnect()
 
     def _disconnect(self) -> None:
         """Close the client, unless a loop still needs it to commit its current record."""
         assert self._consumer is not None
         assert self._client is not None
-        is_client_needed = self._active_loops and self._consumer.inner.cursor.has_unprocessed
+        is_client_needed = self._active_loops and self._consumer._cursor.has_unprocessed
         # The garbage collector may finalize ``__iter__`` in the client's background thread. A close
         # waits for that thread, so it cannot be called there.
         if not (is_client_needed or self._client.portal.is_current):
+            self._consumer.inner._closing_rule.give_up(CLOSING_ADVICE)
             self._client.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_rest: object) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         if self._consumer is not None:
-            # Decide whether the last record counts as processed.
-            self._consumer.let_go(failed=kind is not None)
+            self._consumer.inner._closing_rule.apply(Closer.of_block(error), is_final=False)
         self.close()

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from cursus.client.network.responses import GroupStatus
 from cursus.client.refusal_text import GROUP_PER_TOPIC
-from cursus.client.transaction import OpenTransaction
 from cursus.console.shell import quote, quote_operands
 from cursus.formats.topic_pattern import is_pattern
 
@@ -77,22 +76,4 @@ def offset_beyond_end_warning(
     return (
         f"{topic} partition {partition}: {offset_kind} {offset} is beyond the end {end}, "
         f"so {reader} will skip new records below offset {offset}{advice}"
-    )
-
-
-def separate_commit_warning(consumer: object, group: str, transaction: OpenTransaction) -> str:
-    """Say why a consumer's own commit can lose records while a transaction is open."""
-    if transaction.consumer is None:
-        advice = "Leave out commit(), and pass consumer= to transaction()"
-    elif transaction.consumer is consumer:
-        advice = "Leave out commit(), because the transaction commits them too"
-    else:
-        advice = (
-            "A transaction takes one consumer, so give each consumer its own transactions, or "
-            "call commit() after the transaction"
-        )
-    return (
-        f"commit() of group {group} is not part of the open transaction {transaction.name}. If "
-        "that transaction aborts, its results are lost, but these offsets stay committed. "
-        f"{advice}"
     )

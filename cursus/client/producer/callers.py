@@ -28,7 +28,7 @@ from weakref import ref
 import msgspec
 
 from cursus.client import introspection
-from cursus.client.introspection import running_loop
+from cursus.client.contexts import current_context, running_loop
 
 #: Limits the search along a chain of tasks that wait for each other.
 _MAX_CHAIN_LENGTH: Final = 8
@@ -204,7 +204,7 @@ def _find_loop_job(local: threading.local) -> Job[Any] | None:
     # uvloop does not name its threads.
     may_be_loop_thread = has_asyncio_name or "uvloop" in sys.modules
     if may_be_loop_thread and not hasattr(local, "is_ordinary_thread"):
-        job = introspection.current_context()
+        job = current_context()
         # A loop's job is recognised by the done callback that passes its result to the loop. The
         # loop adds it just after submitting the job, so the job may have to wait for it briefly.
         if isinstance(job, Job) and introspection.block_until_chained(job, _CALLBACK_WAIT_SECONDS):

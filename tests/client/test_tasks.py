@@ -30,7 +30,7 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
                 async with Consumer(client, "t", group="g") as consumer:
                     assert consumer._group_assignment is not None
                     task = {
-                        "fetch": consumer._read_partitions.fetch_tasks[0],
+                        "fetch": consumer._partitions.fetch_tasks[0],
                         "heartbeats": consumer._group_assignment.membership._tasks[0],
                         "joins": consumer._group_assignment.membership._tasks[1],
                         "commits": consumer._tasks[0],

@@ -174,9 +174,7 @@ def test_a_second_loop_over_the_official_consumer_continues(brokers):
 def test_an_error_that_has_ended_the_consumer_ends_a_retry_loop(brokers):
     brokers.write([])
     with brokers.serve(), Client(brokers.address) as client, Consumer(client, "t") as consumer:
-        client.portal.loop.call_soon_threadsafe(
-            consumer.inner._read_partitions.fetch_tasks[0].cancel
-        )
+        client.portal.loop.call_soon_threadsafe(consumer.inner._partitions.fetch_tasks[0].cancel)
         with pytest.raises(BrokerFailed):
             consumer.get(60)
         with pytest.raises(CursusError, match="the consumer has ended") as raised:

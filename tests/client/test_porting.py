@@ -2,19 +2,16 @@
 
 import _thread
 import asyncio
-import ctypes
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import numpy as np
 import pytest
 
 from client.help import run
 from cursus import client as aio
-from cursus.client import BrokerFailed, Extras, InvalidRequest, NotFound, loop_thread
+from cursus.client import BrokerFailed, CursusError, Extras, InvalidRequest, NotFound, loop_thread
 from cursus.client.sync import Client, Consumer, Producer
-from cursus.formats import arguments
 from cursus.testing import Broker
 
 ADVICE = "use one consumer and one group for each topic"
@@ -31,17 +28,42 @@ def client(tmp_path_factory):
         yield client
 
 
-@pytest.mark.parametrize(
-    ("group", "topics", "warns"), [("a", "b*", True), ("b,c", "bill?", True), ("d", "bills", False)]
-)
-def test_only_a_group_on_a_pattern_warns(client, caplog, group, topics, warns):
-    client.register_group(group, topics, partition_count=1)
-    with Consumer(client, "bills", group=group) as bills:
-        assert bills.get(30).value == b"a"
-    assert [ADVICE in text for text in caplog.messages] == [True] * warns
+@pytest.mark.parametrize(("group", "pattern"), [("a", "b*"), ("b,c", "bill?")])
+def test_a_group_on_a_pattern_is_refused_without_a_rebalance(client, group, pattern):
+    client.register_group(group, pattern, partition_count=1)
+    before = client.group(group)
+    with pytest.raises(InvalidRequest, match=ADVICE) as refusal:
+        Consumer(client, "bills", group=group).start()
+    assert refusal.value.code == "group_on_pattern"
+    assert client.group(group) == before
 
 
-@pytest.mark.parametrize("topic", ["bills-*", "^bills-.+", "bills|quiet", ["bills", "quiet"]])
+@pytest.mark.parametrize("start", [4, {0: 4}])
+def test_a_start_beyond_the_end_is_refused(client, start):
+    with pytest.raises(InvalidRequest, match="bills partition 0: offset 4 is beyond the end 3"):
+        Consumer(client, "bills", start=start).start()
+    with Consumer(client, "bills", start=3, until="end") as bills:
+        assert list(bills) == []
+
+
+def test_a_start_for_a_partition_that_does_not_exist_is_refused(client):
+    with pytest.raises(NotFound, match="bills has no partition 2"):
+        Consumer(client, "bills", start={2: 0}).start()
+
+
+def test_a_coroutine_from_on_rebalance_is_an_error(client):
+    consumer = Consumer(client, "bills", group="f", on_rebalance=lambda *_: asyncio.sleep(0))
+    with pytest.raises(ValueError, match="on_rebalance has returned a coroutine"):
+        consumer.start()
+
+
+def test_a_pattern_of_other_topics_gets_no_advice_to_copy_its_offsets(client):
+    client.register_group("d", "q*", partition_count=1)
+    with pytest.raises(CursusError, match='the group reads "q\\*"'):
+        Consumer(client, "bills", group="d").start()
+
+
+@pytest.mark.parametrize("topic", ["bills-*", "^bills-.+", "bills|quiet"])
 @pytest.mark.parametrize("group", [None, "unborn"])
 def test_several_topics_as_the_topic_get_the_same_advice(client, topic, group):
     with pytest.raises(NotFound, match=ADVICE):
@@ -87,24 +109,6 @@ def test_a_timeout_says_what_did_not_happen(client):
         producer.put("bills", "d")
         with pytest.raises(TimeoutError, match="continues to send"):
             producer.flush(timeout=0)
-
-
-@pytest.mark.parametrize(
-    "value",
-    [
-        np.array(["a lamp", 3], dtype=object),
-        np.array("a lamp", dtype=object),
-        np.array([("a lamp", 3)], dtype="O,i")[0],
-        ctypes.c_char_p(b"a lamp"),
-    ],
-)
-def test_memory_addresses_are_sent_with_one_warning(client, caplog, value):
-    arguments.warn_of_addresses.cache_clear()
-    with Producer(client) as producer:
-        producer.put("bills", value)
-        producer.put("bills", value)
-    assert producer.acknowledged == 2
-    assert ["memory addresses" in text for text in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,7 @@ def test_a_blocked_event_loop_is_named(tmp_path: Path, caplog: pytest.LogCapture
 
     with RunningBroker(tmp_path / "logs") as broker, caplog.at_level(logging.WARNING):
         run(main())
-    assert "the event loop was blocked for" in caplog.text
+    assert "the process was suspended or the event loop was blocked" in caplog.text
 
 
 def test_a_wrong_token_is_tried_once(tmp_path: Path) -> None:

@@ -95,15 +95,15 @@ class LostCommits:
                 if not await attempts.wait_to_retry(error):
                     raise
 
-    async def restore(self, known: KnownCommits, commits: dict[int, int]) -> None:
-        """Commit again what the group has forgotten in a recovery, and add it to ``commits``.
+    async def restore(self, known: KnownCommits, commits: Mapping[int, int]) -> dict[int, int]:
+        """Commit again what the group has forgotten in a recovery, and return those offsets.
 
         The operator cannot restore the offsets of a group that has members.
         """
         self._note_losses(commits)
         if restored := await self._find_restorable(known, commits):
             await self._committer.commit_after_join(restored)
-            commits |= restored
+        return restored
 
     async def _find_restorable(
         self, known: KnownCommits, commits: Mapping[int, int]

@@ -1,6 +1,6 @@
-"""Build the warnings about records that a consumer or its group will not read.
+"""Build the messages about records that a consumer or its group will not read.
 
-The consumer logs these texts, and the command line prints them.
+The consumer logs or raises these texts, and the command line prints them.
 
 Source: docs/client-reference.md.
 """
@@ -50,13 +50,13 @@ def moved_partitions_warning(
     )
 
 
-def pattern_warning(group: GroupStatus, topic: str) -> str:
-    """Say why a group on a pattern can miss records, and how to leave it with its offsets."""
+def describe_pattern_group(group: GroupStatus, topic: str) -> str:
+    """Say why a consumer refuses a group on a pattern, and how to leave it with its offsets."""
     new_group = f"{group.group_name}.{topic}"  # people run the command of each topic as it is
     return (
-        f"group {group.group_name} can miss records, because it is on the pattern "
-        f"{group.topic_name} and this consumer reads only {topic}. Members that read different "
-        "topics divide the partition numbers, and nobody reads the rest of each topic. Instead, "
+        f"cannot join group {group.group_name}, because it is on the pattern {group.topic_name} "
+        f"and a consumer reads only {topic}. Members that read different topics would divide the "
+        "partition numbers, and nobody would read the rest of each topic. Instead, "
         f"{GROUP_PER_TOPIC}. To continue {topic} in the new group {new_group}, "
         "stop the members and run: "
         f"cursus group register {quote_operands(new_group, topic)} && cursus offset reset "
@@ -65,15 +65,9 @@ def pattern_warning(group: GroupStatus, topic: str) -> str:
     )
 
 
-def offset_beyond_end_warning(
-    topic: str, partition: int, offset: int, end: int, group: str | None
-) -> str:
-    """Explain what happens to a reader whose offset is beyond the end of the log."""
-    offset_kind, reader = (
-        ("offset", "this consumer") if group is None else ("commit", f"group {group}")
-    )
-    advice = "" if group is None else "; to read them, use a new group"
+def offset_beyond_end_warning(topic: str, partition: int, commit: int, end: int, group: str) -> str:
+    """Explain what happens to a group whose commit is beyond the end of the log."""
     return (
-        f"{topic} partition {partition}: {offset_kind} {offset} is beyond the end {end}, "
-        f"so {reader} will skip new records below offset {offset}{advice}"
+        f"{topic} partition {partition}: commit {commit} is beyond the end {end}, so group {group} "
+        f"will skip new records below offset {commit}; to read them, use a new group"
     )

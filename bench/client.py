@@ -4,8 +4,9 @@
 sockets send prepared frames to the same broker. Both transfer the same records, in batches or pages
 of the same size.
 
-``client reads`` compares each way to read with an earlier release, if ``BASELINE_PYTHON`` is the
-interpreter of its environment. Otherwise it compares this release with itself.
+``client reads`` and ``client pipelines`` compare each way to read with an earlier release, if
+``BASELINE_PYTHON`` is the interpreter of its environment. Otherwise they compare this release with
+itself.
 """
 
 import asyncio
@@ -15,11 +16,11 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from bench.callers import Caller, all_at_once, command, request
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, seconds
@@ -37,20 +38,33 @@ _TOPIC: Final = "orders"
 _READ_WORKLOAD: Final = str(Path(__file__).with_name("consumer_workload.py"))
 
 
+class _Times(NamedTuple):
+    """The seconds that one run of the workload has taken."""
+
+    wall: float
+    cpu: float
+
+
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of the client library and of ``cursus produce``."""
     ratio = "of_server"
-    ways = product(("asyncio", "blocking"), ("member", "alone"), ("loop", "batches"))
-    read_goals = [Goal(f"{'_'.join(way)}_ratio", at_least=0.95) for way in ways]
+    reads = ("member_loop", "member_batches", "member_get", "alone_loop", "alone_batches")
     return [
         Benchmark("client produce", produce, [Goal(ratio, at_least=0.7)]),
         Benchmark("client consume", consume, [Goal(ratio, at_least=0.7)]),
-        Benchmark("client reads", partial(compare_reads, 12), read_goals),
-        Benchmark("tenfold client reads", partial(compare_reads, 120), read_goals),
+        _define_reads("client reads", 12, reads),
+        _define_reads("tenfold client reads", 120, reads),
+        _define_reads("client pipelines", 6, ["member_pipeline"]),
         Benchmark("client one of 64, 2 ms", one_of_64, [Goal(ratio, at_least=0.6)]),
         Benchmark("cursus produce", lines, [Goal("of_producer", at_least=0.5)]),
         Benchmark("client import", imports, [Goal("times_asyncio", at_most=5)]),
     ]
+
+
+def _define_reads(name: str, partitions: int, ways: Sequence[str]) -> Benchmark:
+    cases = [f"{kind}_{way}" for kind, way in product(("asyncio", "blocking"), ways)]
+    goals = [Goal(f"{case}_ratio", at_least=0.95) for case in cases]
+    return Benchmark(name, partial(compare_reads, partitions, cases), goals)
 
 
 def _timed(server: Server, work: Callable[[Client], Awaitable[None]]) -> float:
@@ -146,27 +160,36 @@ def consume(scale: Scale) -> Figures:
     return _figures(rounds * _BATCH, pairs)
 
 
-def compare_reads(partitions: int, scale: Scale) -> Figures:
-    """Alternate between this client and the baseline, on partitions of about 60,000 records."""
+def compare_reads(partitions: int, cases: Sequence[str], scale: Scale) -> Figures:
+    """Alternate between this client and the baseline, on partitions of about 60,000 records.
+
+    A ``ratio`` compares the records per second. A ``cpu_ratio`` compares them by the client's
+    CPU time, which other load on the machine disturbs less.
+    """
     partitions, rounds = (2, 1) if scale.quick else (partitions, 15)
+    count = partitions * rounds * _BATCH
+    baseline = os.environ.get("BASELINE_PYTHON", sys.executable)
+    figures = {}
     with scale.place() as place, served(place / "log_dir") as server:
         caller = _create(server, partitions)
+        caller.ask(command(Command.CREATE, topic="results", partitions=1))
         for partition in range(partitions):
             frame = _frame(partition)
             for _ in range(rounds):
                 caller.ask(frame)
 
-        def run(python: str) -> Figures:
-            arguments = [f"127.0.0.1:{server.port}", _TOPIC, str(partitions * rounds * _BATCH)]
+        def run(python: str, case: str) -> _Times:
+            arguments = [f"127.0.0.1:{server.port}", _TOPIC, str(count), case]
             output = subprocess.check_output([python, "-P", _READ_WORKLOAD, *arguments], cwd=place)
-            return dict(json.loads(output))
+            return _Times(*json.loads(output))
 
-        baseline = os.environ.get("BASELINE_PYTHON", sys.executable)
-        pairs = [(run(sys.executable), run(baseline)) for _ in range(scale.runs)]
-    figures = {}
-    for name in pairs[0][0]:
-        figures[f"{name}_per_s"] = statistics.median(new[name] for new, _ in pairs)
-        figures[f"{name}_ratio"] = statistics.median(new[name] / old[name] for new, old in pairs)
+        for case in cases:
+            pairs = [(run(sys.executable, case), run(baseline, case)) for _ in range(scale.runs)]
+            figures |= {
+                f"{case}_per_s": count / statistics.median(new.wall for new, _ in pairs),
+                f"{case}_ratio": statistics.median(old.wall / new.wall for new, old in pairs),
+                f"{case}_cpu_ratio": statistics.median(old.cpu / new.cpu for new, old in pairs),
+            }
     return figures
 
 

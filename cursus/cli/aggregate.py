@@ -9,6 +9,7 @@ import click
 
 from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Group
+from cursus.cli.option_rules import ANY_TEXT, excludes, needs
 from cursus.cli.output import (
     json_option,
     print_message,
@@ -60,7 +61,7 @@ def _read_value(argument: str) -> bytes:
     metavar="N",
     help="Version of the new event. Default: the next version.",
 )
-@click.option("--type", "event_type", default="", help="Type of the event.")
+@click.option("--type", "event_type", type=ANY_TEXT, default="", help="Type of the event.")
 @click.option(
     "--schema-version",
     type=click.IntRange(1, 2**32 - 1),
@@ -68,7 +69,7 @@ def _read_value(argument: str) -> bytes:
     metavar="N",
     help="Version of the event's schema. Default: 1.",
 )
-@click.option("--metadata", default="", help="Text to store with the event.")
+@click.option("--metadata", type=ANY_TEXT, default="", help="Text to store with the event.")
 @target_options
 @json_option
 def append(
@@ -218,6 +219,9 @@ def version(topic: str, key: str, target: Target) -> None:
     metavar="N",
     help="With VALUE: the version of the last event in the snapshot.",
 )
+@needs("VALUE", "--version", reason="to save a snapshot")
+@needs("--version", "VALUE", reason="to save a snapshot")
+@excludes("VALUE", "--json", advice="saving a snapshot prints nothing")
 @target_options
 @json_option
 def snapshot(
@@ -234,8 +238,6 @@ def snapshot(
 
     The exit code is 1 if there is no snapshot to print.
     """
-    if (value is None) != (version is None):
-        raise click.UsageError("to save a snapshot, pass both VALUE and --version")
     data = None if value is None else _read_value(value)
 
     async def work(client: Client) -> int:

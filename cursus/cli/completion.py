@@ -9,13 +9,14 @@ lazy import logging
 import click
 from click.shell_completion import get_completion_class
 
+from cursus.cli.help_layout import Command
 lazy from cursus.cli.target import resolve_target
 
 #: Maximum time in seconds to wait for a list of names.
 _TIMEOUT_SECONDS: Final = 0.1
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print the completion script for a shell.

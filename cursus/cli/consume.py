@@ -5,19 +5,20 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final, Literal
 
 import click
 
 from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Command
+from cursus.cli.option_rules import ANY_TEXT, excludes, needs
 from cursus.cli.option_types import unescape
 from cursus.cli.output import (
     escape_for_terminal,
     escape_json_for_terminal,
     print_message,
     require_reader,
-    warn_no_effect,
     write_stdout,
 )
 from cursus.cli.record_counts import find_start_of_last_records
@@ -33,12 +34,12 @@ from cursus.cli.times import (
     EXPECTED_TIME,
     describe_replay,
     fetch_offsets_since,
+    guess_time,
     parse_time,
-    warn_if_offset_looks_like_time,
 )
 from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
-lazy from cursus.client import Client, Consumer, Record
+lazy from cursus.client import Client, Consumer, PartitionOffsets, Record
 lazy from cursus.client.consumer.warnings import describe_other_members
 lazy from cursus.formats.recovery.jsonl import RecordLine, encode, to_json_data
 
@@ -92,11 +93,10 @@ def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
         if match[1] is None:  # an escaped character
             continue
         if match[1] not in _FIELDS:
-            print_message(
-                f"warning: --format has no field {match[0]}, so it is printed as text; "
-                f"the fields are {', '.join(_FIELDS)}"
+            raise click.UsageError(
+                f"--format has no field {match[0]}; the fields are {', '.join(_FIELDS)}. "
+                r"To print a brace, write \{"
             )
-            continue
         fields.append((unescape(template[position : match.start()]), match[1]))
         position = match.end()
     return fields, unescape(template[position:])
@@ -119,53 +119,73 @@ def _encode_json_line(record: Record) -> bytes:
 
 
 async def resolve_start_offsets(
-    client: Client, topic: str, start: str, partitions: Sequence[int], committed_only: bool
+    client: Client,
+    topic: str,
+    start: str,
+    partitions: Sequence[int],
+    *,
+    committed_only: bool,
+    until_end: bool,
 ) -> Mapping[int, int]:
     """Return the offset at which to start reading each partition.
 
     ``start`` is ``earliest``, ``latest``, an offset, ``-N`` for the last N records, or a time.
     """
-    if since := parse_time(start):
-        return await fetch_offsets_since(client, topic, since, partitions)
     logs = [
         log for log in await client.offsets(topic) if log.partition in partitions or not partitions
     ]
+    if others := sorted({*partitions} - {log.partition for log in logs}):
+        raise click.ClickException(f"--partition {others[0]}: {topic} has no such partition")
+    if since := parse_time(start):
+        return await fetch_offsets_since(client, topic, since, partitions)
     if start in {"earliest", "latest"}:
         return {log.partition: getattr(log, start) for log in logs}
     if start.startswith("-"):
         return await find_start_of_last_records(client, topic, logs, -int(start), committed_only)
-    warn_if_offset_looks_like_time("--from", start, (log.latest for log in logs))
-    return {log.partition: int(start) for log in logs}
+    return _start_at_offset(topic, start, logs, until_end)
 
 
-async def _choose_group_start(
-    client: Client, topic: str, group: str, start: str | None
-) -> Literal["earliest", "latest"]:
-    """Return the consumer's ``start`` for a group, and warn if ``--from`` has no effect.
+def _start_at_offset(
+    topic: str, start: str, logs: Sequence[PartitionOffsets], until_end: bool
+) -> Mapping[int, int]:
+    """Refuse an offset beyond the end of a log, because the command would skip its next records.
 
-    ``--from`` applies only to a new group, and only as ``earliest`` or ``latest``. In all other
-    cases the result is the default, ``earliest``, and committed offsets take precedence over it.
+    A command that stops at the end reads no such records, so it only leaves out the shorter logs.
     """
-    if start is None:
-        return "earliest"
-    if start in {"earliest", "latest"}:
-        if group not in await client.groups():
-            return "latest" if start == "latest" else "earliest"
-        logs = (await client.offsets(topic))[: (await client.group(group)).partition_count]
-        commits = [await client.committed(group, topic, item.partition) for item in logs]
-        pairs = zip(commits, logs, strict=True)
-        # No warning is needed if the group already stands where ``--from`` points.
-        if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
-            return "earliest"
-    warn_no_effect(
-        f"--from {start}",
-        f"because group {group} continues at its committed offsets, or at the first record if it "
-        "has none; `cursus offset reset` moves a group forward",
+    offset = int(start)
+    too_short = [log for log in logs if log.latest < offset]
+    offsets = {log.partition: offset for log in logs if log.latest >= offset}
+    if not too_short or (until_end and offsets):
+        return offsets
+    log = max(too_short, key=attrgetter("latest"))
+    if offsets:
+        advice = "Choose partitions with --partition, or add --until end"
+    elif time := guess_time(start):
+        advice = f"If you mean a time, write --from {time}"
+    else:
+        advice = "To wait for new records, write --from latest"
+    raise click.ClickException(
+        f"--from {start} is beyond the end of {topic} partition {log.partition}, "
+        f"which is at offset {log.latest}. {advice}"
     )
-    if since := parse_time(start):
-        print_message(describe_replay(topic, since))
-    warn_if_offset_looks_like_time("--from", start, log_ends=())
-    return "earliest"
+
+
+def _check_start(topic: str, start: str, group: str | None) -> None:
+    """Refuse a value of ``--from`` that is no position, or at which no group can start."""
+    since = parse_time(start)
+    if not (since or _START.fullmatch(start)):
+        text = f"--from is earliest, latest, an offset, -N or {EXPECTED_TIME}, not {start!r}"
+        raise click.UsageError(text)
+    if group is None or start in {"earliest", "latest"}:
+        return
+    if time := since or guess_time(start):
+        advice = describe_replay(topic, time)
+    else:
+        advice = "Leave out one of them, or move the group forward with `cursus offset reset`."
+    raise click.UsageError(
+        f"--from {start} and --group cannot be used together, because a group continues at its "
+        f"committed offsets, and a new one starts at earliest or latest. {advice}"
+    )
 
 
 async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Record]:
@@ -187,7 +207,8 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
     "start",
     help="First offset: earliest (the default), latest, a number, -N for the last N records "
     "of each partition, a time such as 2026-09-15T12:00:00Z or 2026-09-15 (in UTC), or the name "
-    "of a nightly backup. A new group can start at earliest or latest, and commits this offset.",
+    "of a nightly backup. With --group, only earliest and latest are allowed, and say where a "
+    "new group starts.",
 )
 @click.option(
     "--until",
@@ -195,7 +216,9 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
     help="Stop at the current end of the log. With --group, read only the partitions "
     "assigned to this member, and warn about the others.",
 )
-@click.option("--count", type=int, help="Stop after this number of records.")
+@click.option(
+    "--count", type=click.IntRange(0), metavar="N", help="Stop after this number of records."
+)
 @partitions_option
 @click.option(
     "--group",
@@ -209,11 +232,15 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
 @click.option(
     "--format",
     "template",
+    type=ANY_TEXT,
     help=rf"Output format, such as '{{offset}}\t{{value}}\n'. Fields: {', '.join(_FIELDS)}.",
 )
 @click.option(
     "--uncommitted", is_flag=True, help="Include records of unfinished and aborted transactions."
 )
+@needs("--commit", "--group")
+@excludes("--group", "--partition", advice="the broker assigns the partitions of a group")
+@excludes("--jsonl", "--format")
 @target_options
 def consume(
     topic: str,
@@ -240,37 +267,35 @@ def consume(
           cursus produce --jsonl --broker other:9000
 
     Without --group, the broker stores no offsets for this command. After Ctrl-C, SIGTERM or SIGHUP,
-    the command leaves its group, and with --commit it commits first. An option without effect, such
-    as --from latest for an existing group, only causes a warning.
+    the command leaves its group, and with --commit it commits first.
 
     On a terminal, the command escapes control characters and shows the first 4,096 bytes of each
     value. A pipe or a file gets the exact bytes.
     """
-    if commit and group is None:
-        raise click.UsageError("--commit needs --group")
-    if jsonl and template is not None:
-        warn_no_effect("--format", "with --jsonl")
-    if count is not None and count < 0:
-        warn_no_effect("--count", "if it is negative")
-        count = None
-    if group is None and start is not None and not (_START.fullmatch(start) or parse_time(start)):
-        text = f"--from is earliest, latest, an offset, -N or {EXPECTED_TIME}, not {start!r}"
-        raise click.UsageError(text)
+    if start is not None:
+        _check_start(topic, start, group)
     format_record = make_formatter(jsonl, template)
 
     async def work(client: Client) -> int:
         initial_offsets: Literal["earliest", "latest"] | Mapping[int, int]
         if group is not None:
-            initial_offsets = await _choose_group_start(client, topic, group, start)
+            initial_offsets = "latest" if start == "latest" else "earliest"
+            if start is not None and group in await client.groups():
+                print_message(f"Group {group} exists, so it continues at its committed offsets.")
         else:
             initial_offsets = await resolve_start_offsets(
-                client, topic, start or "earliest", partitions, committed_only=not uncommitted
+                client,
+                topic,
+                start or "earliest",
+                partitions,
+                committed_only=not uncommitted,
+                until_end=bool(until),
             )
         consumer = Consumer(
             client,
             topic,
             group=group,
-            partitions=partitions or None,
+            partitions=list(initial_offsets) if isinstance(initial_offsets, Mapping) else None,
             start=initial_offsets,
             until="end" if until else None,
             committed_only=not uncommitted,

@@ -9,12 +9,12 @@ from cursus.cli.files import read_file
 from cursus.cli.group_status import fetch_group, list_matching_topics
 from cursus.cli.help_layout import Group
 from cursus.cli.lags import fetch_lags, show_lags
+from cursus.cli.option_rules import excludes
 from cursus.cli.output import (
     confirm_on_terminal,
     json_option,
     print_message,
     print_result,
-    warn_no_effect,
 )
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.formats.topic_pattern import is_pattern
@@ -64,6 +64,8 @@ def list_(target: Target, as_json: bool) -> None:
     help="For a pattern: how many partitions of each topic the group reads. "
     "Default: as many as the largest matching topic has.",
 )
+@excludes("NAME", "--from", advice="--from registers all groups of the file")
+@excludes("--partitions", "--from", advice="edit the file instead")
 @target_options
 def register(
     name: str | None, topic: str | None, file: str | None, partitions: int | None, target: Target
@@ -71,8 +73,7 @@ def register(
     """Register a group, or all groups listed in a file.
 
     TOPIC can also be a pattern that matches several topics. But `cursus consume` and the Python
-    client read one topic each, and can miss records in such a group. Give them one group for
-    each topic.
+    client read one topic each, and refuse such a group. Give them one group for each topic.
 
     \b
     Examples:
@@ -82,10 +83,8 @@ def register(
 
     If the broker rejects a group of the file, the command registers the others and exits with 1.
     """
-    if (topic is None) == (file is None):
+    if topic is None and file is None:
         raise click.UsageError("pass a name and a topic, or --from FILE")
-    if name is not None and file is not None:
-        warn_no_effect(f"the name {name}", "with --from, which registers all groups of the file")
     if partitions and not is_pattern(topic or ""):
         raise click.UsageError("--partitions needs a pattern; other groups read all partitions")
 

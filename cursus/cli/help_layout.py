@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from cursus.cli.hints import hint_for_unknown_command, list_command_words
+from cursus.cli.option_rules import check_options
 
 #: The epilog of the top-level help of both programs.
 RECOVERY_COMMANDS: Final = """\
@@ -39,7 +40,13 @@ def options_under(heading: str) -> Callable[..., Any]:
 
 
 class Command(click.Command):
-    """A command whose help lists the ordinary options first, and then those with a heading."""
+    """The class of every command. Its help lists the options with a heading last."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the command line, if it keeps the rules of :mod:`cursus.cli.option_rules`."""
+        if not ctx.resilient_parsing:  # completion must not fail
+            check_options(ctx, args)
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Print one section for each heading, in the order in which the options are declared."""

@@ -23,14 +23,13 @@ from cursus.cli.files import read_file
 from cursus.cli.group_status import fetch_group, list_matching_topics
 from cursus.cli.help_layout import Group
 from cursus.cli.lags import AllLags, fetch_lags, show_lags
-from cursus.cli.option_types import one_value_option
+from cursus.cli.option_rules import excludes
 from cursus.cli.output import (
     ONLY_PLANNED,
     confirm_on_terminal,
     json_option,
     print_message,
     print_result,
-    warn_no_effect,
 )
 from cursus.cli.target import (
     EXIT_INCOMPLETE,
@@ -52,6 +51,7 @@ from cursus.cli.times import (
 )
 from cursus.cli.typos import add_suggestion
 from cursus.console.name_lists import join_first
+from cursus.console.shell import quote_option
 from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.formats.topic_pattern import is_pattern, topic_matches
@@ -136,7 +136,7 @@ _RecoveredOffsets = Mapping[tuple[str, str, int], int]
     help="New offset: earliest, latest, a number, a time such as 2026-09-15T12:00:00Z or "
     "2026-09-15 (in UTC), or the name of a nightly backup. A time in the future means latest.",
 )
-@one_value_option(
+@click.option(
     "--from",
     "file",
     metavar="FILE",
@@ -150,7 +150,7 @@ _RecoveredOffsets = Mapping[tuple[str, str, int], int]
     shell_complete=complete_group_names,
     help="Copy the offsets of this group, to continue where it has stopped.",
 )
-@one_value_option(
+@click.option(
     "--topic",
     shell_complete=complete_topic_names,
     help="Use only this topic. A group on a pattern needs it with --to.",
@@ -159,6 +159,7 @@ _RecoveredOffsets = Mapping[tuple[str, str, int], int]
 @click.option(
     "--execute", is_flag=True, help="Commit the offsets. By default, the command only prints them."
 )
+@excludes("--to", "--from", "--from-group")
 @target_options
 @json_option
 def reset(
@@ -193,8 +194,8 @@ def reset(
     The exit code is 1 if a group cannot be moved. The other groups of the file are still moved,
     unless the file is from another recovery.
     """
-    source_count = sum(option is not None for option in (to, file, source_group))
-    if source_count != 1 or (file is None and group is None):
+    has_destination = to is not None or source_group is not None
+    if file is None and (group is None or not has_destination):
         raise click.UsageError("pass a group and --to or --from-group, or --from FILE")
     since = parse_time(to)
     if to is not None and not (to in {"earliest", "latest"} or to.isdecimal() or since):
@@ -395,6 +396,9 @@ def _offsets_from_file(
         raise click.ClickException(
             f"{file} has no offset for this group, topic and partition{hint}"
         )
+    found = {n for topics in by_group.values() for offsets in topics.values() for n in offsets}
+    if others := [n for n in partitions if n not in found]:
+        raise click.ClickException(f"{file} has no offset for --partition {others[0]}")
     return by_group, content.last_records
 
 
@@ -512,11 +516,9 @@ async def _offsets_from_options(
         raise ValueError(f"the group reads {status.topic_name!r}; choose with --topic: {names}")
     topic = topic or status.topic_name
     count = min(status.partition_count, (await client.topic(topic)).partitions)
-    # If all given partitions are invalid, keep them, so that _plan_moves() reports the error.
-    if valid := [n for n in partitions if 0 <= n < count]:
-        for other in sorted({*partitions} - {*valid}):
-            warn_no_effect(f"--partition {other}", f"because group {group} does not read it")
-    chosen = valid or partitions or range(count)
+    if others := [n for n in partitions if not 0 <= n < count]:
+        raise NotFound(f"the group does not read {topic} partition {others[0]}")
+    chosen = partitions or range(count)
     if since := parse_time(to):
         return {topic: await client.offsets_since(topic, since, partitions=chosen)}
     return {topic: dict.fromkeys(chosen, int(to) if to.isdecimal() else to)}
@@ -615,7 +617,9 @@ def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
             behind.setdefault(move.topic, []).append(f"--partition {move.partition}")
     if not behind:
         return f"{text}. No partition is behind the file, so there is nothing left to restore"
-    options = ", and with ".join(f"`--topic {name} {' '.join(it)}`" for name, it in behind.items())
+    options = ", and with ".join(
+        f"`{quote_option('--topic', name)} {' '.join(it)}`" for name, it in behind.items()
+    )
     return (
         f"{text}. Other partitions are still behind the file. To move them, stop the consumers, "
         f"and repeat the command with the group's name and {options}"

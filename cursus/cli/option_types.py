@@ -5,9 +5,9 @@ A number without a unit has the unit of its option.
 
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from decimal import Decimal
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -70,20 +70,6 @@ HOURS: Final = Amount("duration", DURATIONS, "hours", "12h or 7d")
 MILLISECONDS: Final = Amount("duration", DURATIONS, "ms", "500ms, 5s or 2min")
 SECONDS: Final = _TimeLimit("duration", DURATIONS, "seconds", "500ms, 5s or 2min")
 BYTES: Final = Amount("size", SIZES, "bytes", "4096, 1GB (1000³ bytes) or 1GiB (1024³ bytes)")
-
-
-def one_value_option(*names: str, **settings: Any) -> Callable[..., Any]:
-    """Like ``click.option``, but refuse several values, of which click would keep only the last.
-
-    Use it where people expect that the values add up, and would not notice the loss of one.
-    """
-
-    def take_one(_context: click.Context, _option: click.Parameter, values: Sequence[str]) -> Any:
-        if len(set(values)) > 1:
-            raise click.BadParameter("this option cannot be repeated")
-        return values[0] if values else None
-
-    return click.option(*names, multiple=True, callback=take_one, **settings)
 
 
 def split_names(text: str) -> list[str]:

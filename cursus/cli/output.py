@@ -86,11 +86,6 @@ def print_change(value: Any, as_json: bool, *sentences: str) -> None:
         print_sentences(sentences)
 
 
-def warn_no_effect(option: str, why: str) -> None:
-    """Warn that an option has no effect."""
-    print_message(f"warning: {option} has no effect {why}")
-
-
 @contextmanager
 def print_client_warnings() -> Iterator[None]:
     """Print the warnings of the client library like other messages."""

@@ -6,7 +6,7 @@ import click
 
 from cursus.cli import option_types
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.output import json_option, print_result
 from cursus.cli.target import Target, acks_option, run_with_client, target_options
 from cursus.cli.typos import open_consumer
 lazy from cursus.client import Client, Consumer, Producer
@@ -16,12 +16,6 @@ lazy from cursus.formats.record import MAX_RECORD_BYTES
 @click.group(cls=Group)
 def perf() -> None:
     """Measure how fast a broker accepts records, sends records and commits offsets."""
-
-
-def _clamp_to_zero(option: str, value: int) -> int:
-    if value < 0:
-        print_message(f"warning: {option} cannot be negative, so 0 is used")
-    return max(value, 0)
 
 
 def _compute_rates(operation: str, count: int, size: int, started: float) -> dict[str, object]:
@@ -37,7 +31,14 @@ def _compute_rates(operation: str, count: int, size: int, started: float) -> dic
 
 @perf.command("produce")
 @click.argument("topic")
-@click.option("--count", default=100_000, show_default=True, help="Number of records.")
+@click.option(
+    "--count",
+    type=click.IntRange(0),
+    metavar="N",
+    default=100_000,
+    show_default=True,
+    help="Number of records.",
+)
 @click.option(
     "--size",
     type=option_types.BYTES,
@@ -59,9 +60,8 @@ def perf_produce(
     Example:
       cursus perf produce scratch --count 10000 --size 1KiB
     """
-    if size > MAX_RECORD_BYTES:
-        raise click.UsageError(f"--size is at most {MAX_RECORD_BYTES:,} bytes")
-    count, size = _clamp_to_zero("--count", count), _clamp_to_zero("--size", size)
+    if not 0 <= size <= MAX_RECORD_BYTES:
+        raise click.UsageError(f"--size must be between 0 and {MAX_RECORD_BYTES:,} bytes")
 
     async def work(client: Client) -> None:
         value = b"x" * size
@@ -104,9 +104,16 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
     "--group",
     required=True,
     help="Group to commit offsets for. The command increases the group's offset in partition 0 by "
-    "--count.",
+    "--count, so that partition needs as many unread records.",
 )
-@click.option("--count", default=1000, show_default=True, help="Number of commits.")
+@click.option(
+    "--count",
+    type=click.IntRange(0),
+    metavar="N",
+    default=1000,
+    show_default=True,
+    help="Number of commits.",
+)
 @target_options
 @json_option
 def perf_commit(topic: str, group: str, count: int, target: Target, as_json: bool) -> None:
@@ -118,12 +125,17 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
     Example:
       cursus perf commit scratch --group scratch-reader --count 500
     """
-    count = _clamp_to_zero("--count", count)
 
     async def work(client: Client) -> None:
         consumer = Consumer(client, topic, group=group, commit=None)
         async with open_consumer(consumer):
             first = consumer.status()[0].committed
+            available = (await client.offsets(topic))[0].latest - first
+            if count > available:
+                raise click.ClickException(
+                    f"--count {count} would move group {group} beyond the end of {topic} "
+                    f"partition 0. Pass at most {available}, or first run `cursus perf produce`"
+                )
             started = time.perf_counter()
             for n in range(count):
                 await consumer.commit({0: first + n + 1})

@@ -12,6 +12,8 @@ from cursus.backup.repair import report
 from cursus.backup.repair.run import Request, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
+from cursus.cli.help_layout import Command
+from cursus.cli.option_rules import needs
 from cursus.cli.output import print_error, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
@@ -26,7 +28,7 @@ _AFTER_INTERRUPTION: Final = (
 )
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option("--log-dir", metavar="DIR", help="The broker's log directory.")
 @click.option(
     "--from",
@@ -47,6 +49,7 @@ _AFTER_INTERRUPTION: Final = (
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
 )
+@needs("--execute", "--archive", reason="a directory for the damaged logs")
 def repair(
     log_dir: str | None,
     sources: Sequence[str],
@@ -75,8 +78,6 @@ def repair(
       3  The same, but gaps remain. The output names them.
       1  No repair is possible, or the command has failed.
     """
-    if execute and archive is None:
-        raise click.UsageError("--execute needs --archive, a directory for the damaged logs")
     request = _build_request(log_dir, sources, archive, config, execute)
     show_on_terminal()
     try:

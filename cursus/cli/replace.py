@@ -11,6 +11,8 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
+from cursus.cli.help_layout import Command
+from cursus.cli.option_rules import excludes
 from cursus.cli.output import discard_stdout, print_error, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.fs.bad_blocks import BadBlockError
@@ -22,7 +24,7 @@ from cursus.settings.table import RETENTION_KEYS, Config, ConfigError
 _FAILED: Final = 1
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option("--log-dir", required=True, metavar="DIR", help="The broker's log directory.")
 @click.option(
     "--with",
@@ -47,6 +49,7 @@ _FAILED: Final = 1
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
 )
+@excludes("--archive-only", "--with", advice="--archive-only changes nothing in DIR")
 def replace(
     log_dir: str,
     source: str | None,
@@ -71,8 +74,6 @@ def replace(
     If the command is interrupted, run it again to finish. No broker will start on a mixture of old
     and new files.
     """
-    if archive_only and source is not None:
-        raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")
     show_on_terminal()
     started_job = None
     config_file = config and os.path.abspath(config)

@@ -24,7 +24,6 @@ import click
 
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Command
-from cursus.cli.option_types import one_value_option
 from cursus.cli.output import ONLY_PLANNED, json_option, print_message, print_result
 from cursus.cli.signals import cancel_on_signals
 from cursus.cli.target import (
@@ -72,7 +71,7 @@ _EXIT_INCOMPLETE: Final = 3
 @click.option(
     "--topic", "only_topics", multiple=True, help="Restore only this topic. Can be repeated."
 )
-@one_value_option(
+@click.option(
     "--expect",
     metavar="FILE",
     help="Read topic settings and additional groups from this expected.json, "

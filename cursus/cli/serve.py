@@ -11,6 +11,7 @@ import click
 
 from cursus.cli import option_types
 from cursus.cli.help_layout import Command, options_under
+from cursus.cli.option_rules import ANY_TEXT
 from cursus.console.display import safe_text
 from cursus.server import logs, process
 from cursus.server.network import tls
@@ -54,6 +55,7 @@ def _add_setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
         command = options_under(heading)(
             flag,
             setting.key,
+            type=ANY_TEXT,  # the settings check their own values
             help=text,
             metavar="BOOL" if is_boolean else setting.form.upper(),
             **(_OPTIONAL_VALUE if is_boolean else {}),
@@ -104,7 +106,9 @@ def _convert_to_setting_unit(key: str, text: str) -> str:
 
 
 @click.command(cls=_ServeCommand)
-@click.option("--config", "file", help="Configuration file, YAML or JSON.", metavar="FILE")
+@click.option(
+    "--config", "file", type=ANY_TEXT, help="Configuration file, YAML or JSON.", metavar="FILE"
+)
 @_add_setting_options
 def serve(file: str | None, **options: str | None) -> None:
     """Run the broker until SIGTERM or Ctrl-C.

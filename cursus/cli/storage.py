@@ -10,7 +10,8 @@ The ``inspect`` commands list all topics and segments (the inventory), and print
 
 This program replaces the tool of upstream Cursus, the original broker. So it has that tool's flag
 syntax: one dash or two, ``--name value`` or ``--name=value``. The flags end at the first word that
-is not a flag.
+is not a flag. Unlike that tool, it refuses a flag that has two values, or another flag as its
+value.
 
 Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
 """
@@ -106,7 +107,8 @@ def parse_flags(
 ) -> Arguments:
     """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
-    enabled: set[str] = set()
+    states: dict[str, bool] = {}
+    known_flags = {dashes + name for dashes in ("-", "--") for name in (*required_flags, *switches)}
     rest = list(words)
     while rest:
         word = rest[0]
@@ -120,13 +122,9 @@ def parse_flags(
         if not name or name.startswith("-"):
             raise UsageError(f"bad flag syntax: {word}")
         if name in switches:
-            _set_switch(enabled, name, value if equals else "true")
+            _set_once(states, name, _parse_switch(name, value if equals else "true"))
         elif name in required_flags:
-            if not equals:
-                if not rest:
-                    raise UsageError(f"flag needs a value: --{name}")
-                value = rest.pop(0)
-            values[name] = value
+            _set_once(values, name, value if equals else _take_value(name, rest, known_flags))
         elif name in {"h", "help"}:
             raise HelpRequest
         else:
@@ -136,16 +134,33 @@ def parse_flags(
             raise UsageError(f"--{name} is required")
     if rest:
         raise UsageError(f"unexpected argument: {rest[0]}")
-    return Arguments(values, frozenset(enabled))
+    return Arguments(values, frozenset(name for name, is_on in states.items() if is_on))
 
 
-def _set_switch(enabled: set[str], name: str, value: str) -> None:
-    if value in _TRUE:
-        enabled.add(name)
-    elif value in _FALSE:
-        enabled.discard(name)
-    else:
+def _take_value(name: str, rest: list[str], known_flags: set[str]) -> str:
+    if not rest:
+        raise UsageError(f"flag needs a value: --{name}")
+    value = rest.pop(0)
+    # With an unset variable, ``--archive-dir $dir --dry-run`` would move a topic to ./--dry-run.
+    if value in known_flags:
+        raise UsageError(
+            f"--{name} needs a value, but {value} is a flag; "
+            f"if that is the value, write --{name}={value}"
+        )
+    return value
+
+
+def _set_once[T](values: dict[str, T], name: str, value: T) -> None:
+    if values.setdefault(name, value) != value:
+        raise UsageError(
+            f"--{name} is given more than once, with different values; leave out one of them"
+        )
+
+
+def _parse_switch(name: str, value: str) -> bool:
+    if value not in _TRUE | _FALSE:
         raise UsageError(f"--{name} is true or false, not {value}")
+    return value in _TRUE
 
 
 # -- commands ------------------------------------------------------------------------

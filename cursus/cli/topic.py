@@ -11,13 +11,13 @@ from cursus.cli.completion import complete_topic_names
 from cursus.cli.files import read_file
 from cursus.cli.group_status import fetch_groups
 from cursus.cli.help_layout import Group
+from cursus.cli.option_rules import ANY_TEXT, excludes
 from cursus.cli.output import (
     confirm_on_terminal,
     json_option,
     print_change,
     print_message,
     print_result,
-    warn_no_effect,
 )
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
@@ -88,13 +88,15 @@ def _definition_options(command: Any) -> Any:
             ),
             click.option("--partitioner", help="hash_key or round_robin."),
             click.option("--auth-policy", help="open, deny_write, deny_read or acl."),
-            option_types.one_value_option(
+            click.option(
                 "--read-acl",
+                type=ANY_TEXT,
                 help="Principals that may read, separated by commas, or * for every user. "
                 "With --write-acl, this sets the policy acl.",
             ),
-            option_types.one_value_option(
+            click.option(
                 "--write-acl",
+                type=ANY_TEXT,
                 help="Principals that may write, separated by commas, or * for every user.",
             ),
             click.option(
@@ -159,6 +161,7 @@ def _report_effects(old: TopicDefinition, new: TopicDefinition) -> None:
     "file",
     help="Create all topics listed in this file, which `inspect-db bootstrap-plan` wrote.",
 )
+@excludes("NAME", "--from")
 @target_options
 @json_option
 def create(
@@ -175,12 +178,14 @@ def create(
     it has the settings that the file mentions. Otherwise, the command creates the other topics,
     and then fails.
     """
-    if (name is None) == (file is None):
+    if name is None and file is None:
         raise click.UsageError("pass a name or --from FILE")
     settings = _explicit_settings(definition)
-    if file is not None:
-        for option in settings:
-            warn_no_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
+    if file is not None and settings:
+        option = f"--{next(iter(settings)).replace('_', '-')}"
+        raise click.UsageError(
+            f"--from and {option} cannot be used together; edit the file instead"
+        )
 
     async def work(client: Client) -> int:
         if name is None:

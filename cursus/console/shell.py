@@ -68,6 +68,11 @@ def quote_operands(*words: str) -> str:
     return " ".join([*separator, *map(quote, words)])
 
 
+def quote_option(flag: str, value: str) -> str:
+    """Quote an option with its value. The ``=`` keeps a value from being taken for an option."""
+    return f"{flag}{'=' if value.startswith('-') else ' '}{quote(value)}"
+
+
 def _escape_as_octal(byte: re.Match[bytes]) -> bytes:
     return b"\\%03o" % ord(byte[0])
 

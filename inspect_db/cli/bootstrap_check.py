@@ -14,7 +14,6 @@ lazy import asyncio
 import click
 
 from cursus.cli.help_layout import Command
-from cursus.cli.option_types import one_value_option
 from cursus.cli.target import Target, format_error_with_hint, target_options
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message, write_json, write_rows
@@ -80,7 +79,7 @@ async def _check_with_client(
 @target_options
 @click.option("--health", metavar="URL", help="URL of /ready. Default: port 9080 of the broker.")
 @click.option("--metrics", metavar="URL", help="URL of /metrics. Default: port 9100 of the broker.")
-@one_value_option(
+@click.option(
     "--expect",
     required=True,
     metavar="FILE",
@@ -90,7 +89,14 @@ async def _check_with_client(
 @click.option(
     "--report", metavar="FILE", type=PATH, help="Also write the results as JSON to this file."
 )
-@click.option("--wait", default=600.0, show_default=True, help="Seconds to wait for the restart.")
+@click.option(
+    "--wait",
+    type=click.FloatRange(0),
+    metavar="SECONDS",
+    default=600.0,
+    show_default=True,
+    help="Seconds to wait for the restart.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def command(
     target: Target,

@@ -5,11 +5,13 @@ from typing import Final
 import click
 lazy from click.shell_completion import get_completion_class, shell_complete
 
+from cursus.cli.help_layout import Command
+
 #: Environment variable that the shell sets when it requests completions.
 VARIABLE: Final = "_INSPECT_DB_COMPLETE"
 
 
-@click.command("completion")
+@click.command("completion", cls=Command)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def command(shell: str) -> None:
     """Print the completion script for a shell.

@@ -2,6 +2,7 @@
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH, as_of_option
 from inspect_db.cli.output import print_lines, write_json
@@ -9,7 +10,7 @@ lazy from inspect_db.diff import compare
 lazy from inspect_db.diff.result import EXIT_CODES
 
 
-@click.command("diff")
+@click.command("diff", cls=Command)
 @click.argument("a", type=PATH)
 @click.argument("b", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print all differences as JSON.")

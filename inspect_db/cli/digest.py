@@ -2,6 +2,7 @@
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_rows
@@ -9,7 +10,7 @@ lazy from inspect_db.db import digest
 lazy from inspect_db.db.database import read_connection
 
 
-@click.command("digest")
+@click.command("digest", cls=Command)
 @click.argument("database", type=PATH)
 @click.option(
     "--tables", is_flag=True, help="Print the number of rows and the digest of each table."

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.display import safe_text, strict_json
 from cursus.layout import DECODED_KINDS, FileKind
 from inspect_db.cli.options import PATH
@@ -16,7 +17,7 @@ lazy from inspect_db.files.dump import Row
 lazy from inspect_db.incident import verdict
 
 
-@click.command("dump")
+@click.command("dump", cls=Command)
 @click.argument("file", type=PATH)
 @click.option(
     "--from",

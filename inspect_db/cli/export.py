@@ -3,9 +3,16 @@
 import click
 from click.core import ParameterSource
 
+from cursus.cli.help_layout import Command
 from cursus.console.progress import stage
 from cursus.console.terminal import format_quantity
-from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
+from inspect_db.cli.options import (
+    PATH,
+    as_of_option,
+    config_option,
+    payloads_need_records,
+    records_option,
+)
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
 from inspect_db.failure import Failure
@@ -46,7 +53,7 @@ def list_set_flags(*names: str) -> tuple[str, ...]:
     return tuple(f"--{name.replace('_', '-')}" for name in set_names)
 
 
-@click.command("export")
+@click.command("export", cls=Command)
 @click.argument("source", type=PATH)
 @folder_option
 @click.option(
@@ -57,6 +64,7 @@ def list_set_flags(*names: str) -> tuple[str, ...]:
 @force_option
 @as_of_option
 @config_option
+@payloads_need_records
 def command(
     source: str,
     folder: str,
@@ -80,8 +88,6 @@ def command(
 
     The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
     """
-    if broker == "":
-        raise click.UsageError("--broker needs a name")
     require_module("pyarrow")
     build_flags = list_set_flags("records", "payload_bytes", "config", "as_of")
     with sources.open_source(source) as opened_source, stage("exporting"):

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity, terminal_width
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, run_startup_check
@@ -25,7 +26,7 @@ lazy from cursus.replay.startup_config import StartupConfig
 lazy from inspect_db.incident import verdict
 
 
-@click.command("findings")
+@click.command("findings", cls=Command)
 @evidence_argument
 @format_options
 @config_option

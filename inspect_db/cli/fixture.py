@@ -13,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from cursus.cli.help_layout import Group
+from cursus.cli.option_rules import needs
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.shell import quote
@@ -81,6 +82,7 @@ def command() -> None:
 )
 @as_of_option
 @config_option
+@needs("--time-limit", "--reduce")
 def new(
     log_dir: str,
     name: str,
@@ -105,9 +107,6 @@ def new(
       inspect-db fixture new /var/lib/cursus lost-commits --into cases --reduce --redact
       inspect-db fixture new logs losses --into cases --reduce --keep-sql offset_losses
     """
-    source = click.get_current_context().get_parameter_source("time_limit")
-    if source is not ParameterSource.DEFAULT and not reduce:
-        raise click.UsageError("--time-limit needs --reduce.")
     capture.require_new(name, Path(into), log_dir)
     with judgement.open_and_check(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
         folder = capture.draft(

@@ -16,11 +16,18 @@ from typing import Any
 import click
 
 from cursus.cli.help_layout import Group
+from cursus.cli.option_rules import excludes
 from cursus.console.display import safe_text
 from cursus.console.progress import counted_stage
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
-from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
+from inspect_db.cli.options import (
+    PATH,
+    as_of_option,
+    config_option,
+    payloads_need_records,
+    records_option,
+)
 from inspect_db.cli.output import Format, format_options, print_message, write_json, write_rows
 from inspect_db.extras import require_module
 lazy from cursus import layout
@@ -68,6 +75,7 @@ def _add_task_options(function: Callable[..., Any]) -> Callable[..., Any]:
         ),
         as_of_option,
         config_option,
+        excludes("--scheduler", "--jobs"),
     )
     for option in reversed(options):
         function = option(function)
@@ -99,6 +107,7 @@ def verdict(**options: Any) -> int:
 @records_option
 @payload_option
 @force_option
+@payloads_need_records
 @_add_task_options
 def export(folder: str, **options: Any) -> int:
     """Export each SOURCE as Parquet files, and print its verdict.
@@ -168,8 +177,6 @@ def _run_tasks(
     **build_options: Any,
 ) -> int:
     """Check each source, and export it if ``export_dir`` is set. Return the worst exit code."""
-    if scheduler is not None and (jobs is not None or not scheduler.strip()):
-        raise click.UsageError("--scheduler needs an address, and cannot be used with --jobs")
     if not all(name.strip() for name in paths):
         raise click.UsageError("a SOURCE is empty")
     user_paths = {layout.to_absolute_path(name): name for name in paths}

@@ -2,13 +2,14 @@
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import evidence_argument
 from inspect_db.cli.output import Format, format_options, print_message, write_rows
 lazy from inspect_db.files.inventory import COLUMNS, list_files
 
 
-@click.command("inventory")
+@click.command("inventory", cls=Command)
 @evidence_argument
 @format_options
 def command(log_dir: tuple[str, ...], form: Format) -> None:

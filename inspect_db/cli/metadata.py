@@ -5,12 +5,13 @@ Datasette needs them only if our plugin is not installed.
 
 import click
 
+from cursus.cli.help_layout import Command
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_json
 lazy from inspect_db.datasette import metadata
 
 
-@click.command("metadata")
+@click.command("metadata", cls=Command)
 @click.argument("database", type=PATH)
 def command(database: str) -> None:
     """Print a metadata.json file for Datasette.

@@ -2,6 +2,7 @@
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message
@@ -9,7 +10,7 @@ lazy from inspect_db.load.migrate import migrate
 lazy from inspect_db.migrations import SCHEMA_VERSION
 
 
-@click.command("migrate")
+@click.command("migrate", cls=Command)
 @click.argument("old", type=PATH)
 @click.option(
     "-o", "--output", required=True, metavar="NEW", type=PATH, help="Path of the new database."

@@ -9,6 +9,7 @@ import sys
 import click
 from click.shell_completion import CompletionItem
 
+from cursus.cli.help_layout import Command
 from cursus.console.terminal import terminal_width
 from inspect_db.cli.output import print_lines, print_message, write_json
 lazy from inspect_db.sql.catalogue import (
@@ -29,7 +30,7 @@ def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> l
     ]
 
 
-@click.command("queries")
+@click.command("queries", cls=Command)
 @click.argument("name", required=False, shell_complete=complete_query_name)
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects.")
 def command(name: str | None, as_json: bool) -> None:

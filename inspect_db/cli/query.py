@@ -9,6 +9,7 @@ from typing import Final
 import click
 from click.shell_completion import CompletionItem
 
+from cursus.cli.help_layout import Command
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import (
@@ -67,7 +68,7 @@ def _require_database_first(database: str, name: str | None) -> None:
         raise failure(f"the database comes first: `inspect-db query {path} {database}`")
 
 
-@click.command("query")
+@click.command("query", cls=Command)
 @click.argument("database", type=PATH)
 @click.argument("name", required=False, shell_complete=complete_query_name)
 @click.option("--sql", metavar="SQL", help="Run this statement instead of a named query.")

@@ -14,6 +14,7 @@ from contextlib import suppress
 import click
 lazy import uvicorn
 
+from cursus.cli.help_layout import Command
 from inspect_db.cli.options import (
     PATH,
     check_history_applies,
@@ -26,7 +27,7 @@ lazy from inspect_db.datasette import allowed_hosts, server
 lazy from inspect_db.datasette.allowed_hosts import HostRules
 
 
-@click.command("serve")
+@click.command("serve", cls=Command)
 @click.argument("database", type=PATH, nargs=-1, required=True, metavar="DATABASE")
 @click.option(
     "--evidence",

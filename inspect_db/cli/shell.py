@@ -16,6 +16,7 @@ lazy import apsw
 lazy from prompt_toolkit import PromptSession
 lazy from prompt_toolkit.completion import WordCompleter
 
+from cursus.cli.help_layout import Command
 from cursus.console.display import safe_text
 from cursus.formats import utf8
 from inspect_db.cli.options import (
@@ -67,7 +68,7 @@ _AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\u202f\u3000]")
 
 
-@click.command("shell")
+@click.command("shell", cls=Command)
 @click.argument("database", type=PATH)
 @attach_option
 @evidence_option

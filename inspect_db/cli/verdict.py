@@ -6,6 +6,8 @@ and chooses the exit code.
 
 import click
 
+from cursus.cli import help_layout
+from cursus.cli.option_rules import needs
 from inspect_db.cli import options
 from inspect_db.cli.output import print_lines, write_json
 from inspect_db.failure import Failure
@@ -16,7 +18,7 @@ lazy from inspect_db.incident import restoring, verdict
 lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 
 
-@click.command("verdict")
+@click.command("verdict", cls=help_layout.Command)
 @options.evidence_argument
 @click.option("--json", "as_json", is_flag=True, help="Print the whole verdict as JSON.")
 @click.option(
@@ -38,6 +40,7 @@ lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 )
 @options.config_option
 @options.as_of_option
+@needs("--same-topic", "--fill-from")
 def command(
     log_dir: tuple[str, ...],
     as_json: bool,

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
+from cursus.cli.help_layout import Command
 from inspect_db.cli.build import force_option
 from inspect_db.cli.options import (
     PATH,
@@ -20,7 +21,7 @@ lazy from inspect_db.load import BuildOptions, RecordsMode
 lazy from inspect_db.load.watch import watch
 
 
-@click.command("watch")
+@click.command("watch", cls=Command)
 @click.argument("log_dir", type=PATH)
 @output_option
 @click.option(

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 
 from cursus import layout
 from cursus.catalogue.findings import Finding
-from cursus.console.shell import quote_operands
+from cursus.console.shell import quote_operands, quote_option
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.fs.files import names_in
@@ -363,7 +363,7 @@ def build_save_transactions_step(
     else:
         action = "Save the records of the incomplete transactions."
         note = f"The command {writes_file}"
-    only_topic = f" --topic {quote(topic)}" if topic else ""
+    only_topic = f" {quote_option('--topic', topic)}" if topic else ""
     # With other backups or settings, the salvage would name other transactions than the verdict.
     options = context.format_input_options()
     return PlannedStep(
@@ -383,8 +383,8 @@ def build_orphan_steps(
         yield PlannedStep(
             "save",
             f'Save the {format_quantity(records, "record")} of "{topic}".',
-            f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {output} "
-            + ACCEPT_INCOMPLETE,
+            f"inspect-db salvage {quote(context.log_dir)} {quote_option('--topic', topic)} "
+            f"-o {output} " + ACCEPT_INCOMPLETE,
         ).with_notes(
             "after",
             "If nobody has deleted this topic, run `cursus restore` on the saved directory after "

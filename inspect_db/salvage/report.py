@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.console.shell import quote
+from cursus.console.shell import quote_option
 from cursus.formats.recovery.incomplete_transactions import IncompleteTransaction
 from cursus.formats.recovery.salvage_report import (
     LastCommit,
@@ -204,7 +204,7 @@ def _list_notes(
     ]
     for orphan in directory.redundant_folders:
         note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"
-        more = f". {orphan.reason} To save it, use `--topic {quote(orphan.folder)}`"
+        more = f". {orphan.reason} To save it, use `{quote_option('--topic', orphan.folder)}`"
         notes.append(note + more if orphan.has_unshared_data else note)
     expired = {item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"}
     if expired:

@@ -85,7 +85,9 @@ def test_lines_keys_files_and_formats(
     broker: BrokerProcess, cursus: Cursus, tmp_path: Path
 ) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
-    assert cursus("produce", "t", "--key-separator", ":", stdin=b"k:v\nplain\n\nlast").status == 0
+    assert (
+        cursus("produce", "t", "--key-separator", ":", stdin=b"k:v\n:plain\n:\n:last").status == 0
+    )
     (tmp_path / "picture").write_bytes(b"\xff\n\0")
     assert (
         cursus("produce", "t", "-f", str(tmp_path / "picture"), "--whole", "--key", "p").status == 0
@@ -100,7 +102,7 @@ def test_lines_keys_files_and_formats(
 
 def test_a_refused_line_is_named(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
-    lines = b"x\n" * 56 + b"k" * 70_000 + b":x\n" + b"x\n" * 43
+    lines = b":x\n" * 56 + b"k" * 70_000 + b":x\n" + b":x\n" * 43
     result = cursus("produce", "t", "--key-separator", ":", stdin=lines)
     assert result.status == 1
     assert "56 accepted" in result.err

@@ -165,7 +165,12 @@ def test_the_lag_of_all_groups_leaves_out_expired_records(log, cursus):
 
 def test_cursus_consume(log, client, cursus, caplog):
     offsets, end = log
-    created = "Created group new, which stays until its topic is deleted or truncated.\n"
+    notes = {
+        "--group new --from earliest": "Created group new, which stays until its topic is deleted "
+        "or truncated.\n",
+        "--group new --from earliest --commit": "Group new exists, so it continues at its "
+        "committed offsets.\n",
+    }
     for words, expected in [
         ("", offsets),
         ("--uncommitted", offsets),
@@ -178,8 +183,7 @@ def test_cursus_consume(log, client, cursus, caplog):
     ]:
         result = cursus("consume", "t", "--until=end", r"--format={offset}\n", *words.split())
         assert (result.status, [*map(int, result.out.split())]) == (0, expected), words
-        creates_group = words == "--group new --from earliest"
-        assert result.err == (created if creates_group else ""), words
+        assert result.err == notes.get(words, ""), words
     assert client.committed("new", "t", 0) == end
     assert warnings_of(caplog) == []
 

@@ -1,13 +1,11 @@
-"""Every option of ``cursus`` takes effect or causes a message, and values can have units."""
+"""Every option of ``cursus`` takes effect or is refused, and values can have units."""
 
 import shlex
 
-import click
 import pytest
 
 from cursus.cli import option_types, serve
 from cursus.cli.target import resolve_target
-from cursus.formats.recovery import expectations
 
 
 @pytest.mark.parametrize(
@@ -24,6 +22,14 @@ from cursus.formats.recovery import expectations
         ("ping --timeout nan", "more than 0"),
         ("ping --timeout soon", "500ms"),
         ("perf produce t --size 1TB", "--size"),
+        ("perf produce t --size -1", "--size"),
+        ("perf produce t --count -1", "--count"),
+        ("perf commit t --group g --count -1", "--count"),
+        ("consume t --count -1", "--count"),
+        ("consume t --group g --from yesterday", "or a time like 2026-09-15"),
+        ("consume t --format {valeu}", "no field {valeu}"),
+        ("consume t --format {offset:5}", "no field {offset:5}"),
+        (r"produce t --key-separator '\n'", "cannot have a line feed"),
     ],
 )
 def test_an_unusable_value_is_refused(broker, cursus, line, message):
@@ -32,66 +38,73 @@ def test_an_unusable_value_is_refused(broker, cursus, line, message):
     assert message in result.err
 
 
-def test_command_lines_that_produced_in_the_first_release_store_the_same_records(broker, cursus):
-    line = rb'{"value":"a\nb","key":"k","partition":1}'
-    for number, (options, message, stored) in enumerate(
-        [
-            ("--jsonl --whole", "--jsonl has no effect", b"|" + line),
-            ("--whole --key-separator :", "--key-separator has no effect", b"|" + line),
-            ("--jsonl --key-separator :", "--key-separator has no effect", b"k|a\nb"),
-            ("--by-key", "--by-key has no effect", b"|" + line),
-            ("--jsonl --by-key --partition 0", "--by-key has no effect", b"k|a\nb"),
-            (r"--key-separator '\n'", "exactly as typed", line.replace(rb"\n", b"|")),
-        ]
-    ):
-        topic = f"t{number}"
-        cursus("topic", "create", topic, "--partitions", "2")
-        sent = cursus("produce", topic, *shlex.split(options), stdin=line)
-        assert (sent.status, sent.err.count("warning"), message in sent.err) == (0, 1, True)
-        assert cursus("consume", topic, "--until", "end", "--format", "{key}|{value}").out == stored
-
-
-def test_other_command_lines_of_the_first_release_work_with_a_warning(broker, cursus, tmp_path):
+def test_the_advice_for_a_brace_and_a_backslash_works(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
-    cursus("produce", "t", stdin=b"a\n")
-    file = tmp_path / "expected.json"
-    file.write_bytes(expectations.encode(expectations.Expectations(topics=(), groups=())))
-    read = "consume t --until end"
-    for line, message, out in [
-        (read + " --format '${HOME}/{value}'", "no field {HOME}", b"${HOME}/a"),
-        (read + " --format '{offset:5}{ value }{offset}'", "{ value }", b"{offset:5}{ value }0"),
-        (read + " --jsonl --format x", "--format has no effect", b'{"value":"a"'),
-        (read + " --count -1", "--count has no effect", b"a\n"),
-        (read + " --group g --from yesterday", "--from yesterday has no effect", b"a\n"),
-        (f"topic create --from {file} --partitions 2", "--partitions has no effect", b""),
-        (f"group register g --from {file}", "the name g has no effect", b""),
-        ("offset reset g --to 1 --partition 0 --partition 5 --execute", "--partition 5", b"topic"),
-        ("perf produce t --count -1 --size -1", "--size cannot be negative", b""),
-        ("perf commit t --group g --count -1", "--count cannot be negative", b""),
-    ]:
-        result = cursus(*shlex.split(line))
-        assert (result.status, result.out[: len(out)], message in result.err) == (0, out, True), (
-            line
-        )
-    assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 1
+    assert cursus("produce", "t", "--key-separator", r"\\n", stdin=rb"k\nv").status == 0
+    shown = cursus("consume", "t", "--until", "end", "--format", r"$\{HOME}/{key}/{value}")
+    assert shown.out == b"${HOME}/k/v"
 
 
-def test_conflicting_connection_options_keep_the_safer_one(capsys):
-    target = resolve_target(
-        {"token": "t", "token_file": "none", "tls": False, "ca": "ca"},
-        profile=None,
-        timeout=1,
-        environment={},
-    )
-    assert (target.token, target.tls, capsys.readouterr().err.count("no effect")) == ("t", True, 2)
-    assert not resolve_target(
-        {}, profile=None, timeout=1, environment={"CURSUS_TLS": "disabled"}
-    ).tls
-    assert "not encrypted" in capsys.readouterr().err
-    with pytest.raises(click.ClickException, match="CURSUS_TLS"):
-        resolve_target(
-            {}, profile=None, timeout=1, environment={"CURSUS_TLS": "ture", "CURSUS_TOKEN": "t"}
-        )
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("consume t --partition 0 --partition 5 --until end", "--partition 5: t has no such"),
+        ("consume t --from 2", "partition 1, which is at offset 0. Choose partitions with"),
+        ("consume t --from 4 --until end", "partition 0, which is at offset 3. To wait for new"),
+        ("offset reset g --to 1 --partition 0 --partition 5 --execute", "t partition 5"),
+        ("perf commit t --group g --count 4", "Pass at most 3,"),
+    ],
+)
+def test_a_position_that_the_topic_lacks_is_refused(broker, cursus, line, message):
+    cursus("topic", "create", "t", "--partitions", "2")
+    cursus("produce", "t", "--partition", "0", stdin=b"a\nb\nc\n")
+    cursus("group", "register", "g", "t")
+    result = cursus(*line.split())
+    assert (result.status, result.out) == (1, b"")
+    assert message in result.err
+    assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 0
+
+
+def test_a_read_to_the_end_leaves_out_partitions_that_end_before_its_offset(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "2")
+    cursus("produce", "t", "--partition", "0", stdin=b"a\nb\nc\n")
+    cursus("produce", "t", "--partition", "1", stdin=b"d\n")
+    assert cursus("consume", "t", "--from", "2", "--until", "end") == (0, b"c\n", "")
+
+
+@pytest.mark.parametrize(
+    ("variables", "profile", "message"),
+    [
+        ("CURSUS_TLS=ture", "{tls: no}", "CURSUS_TLS: "),
+        ("CURSUS_TLS=no CURSUS_CA=ca", "{tls: no}", "CURSUS_TLS and CURSUS_CA contradict"),
+        ("CURSUS_TOKEN=t CURSUS_TOKEN_FILE=f", "{tls: no}", "CURSUS_TOKEN and CURSUS_TOKEN_FILE"),
+        ("", "{tls: no, ca: ca}", "tls and ca contradict each other in profile 'p'"),
+        ("", "{token: t, token_file: f}", "token and token_file contradict each other"),
+    ],
+)
+def test_connection_settings_of_one_source_must_agree(
+    broker, cursus, monkeypatch, tmp_path, variables, profile, message
+):
+    (tmp_path / "profiles.yaml").write_text(f"p: {profile}")
+    monkeypatch.setenv("CURSUS_CONFIG", str(tmp_path / "profiles.yaml"))
+    for assignment in variables.split():
+        monkeypatch.setenv(*assignment.split("="))
+    result = cursus("ping", "--profile", "p")
+    assert (result.status, message in result.err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "environment", "tls", "ca"),
+    [
+        ({"tls": False}, {"CURSUS_CA": "ca"}, False, ""),
+        ({"tls": True}, {"CURSUS_CA": "ca"}, True, "ca"),
+        ({"ca": "ca"}, {"CURSUS_TLS": "no"}, True, "ca"),
+        ({}, {"CURSUS_CA": "ca", "CURSUS_TLS": ""}, True, "ca"),
+    ],
+)
+def test_an_option_for_encryption_overrides_the_environment(options, environment, tls, ca):
+    target = resolve_target(options, profile=None, timeout=1, environment=environment)
+    assert (target.tls, target.ca) == (tls, ca)
 
 
 @pytest.mark.parametrize(
@@ -142,8 +155,8 @@ def test_a_topic_as_people_type_it(broker, cursus):
 
 def test_keys_and_formats(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
-    sent = cursus("produce", "t", "--key-separator", r"\t", stdin=b"k\tv\nplain\nplain\n")
-    assert (sent.status, sent.err.count("no key separator")) == (0, 1)
+    sent = cursus("produce", "t", "--key-separator", r"\t", stdin=b"k\tv\n\tplain\n\tplain\n")
+    assert (sent.status, sent.err) == (0, "")
     cursus("produce", "t", "--key-separator", r"\x1f", stdin=b"l\x1fw\n")
     line = b'{"key":"old","partition":7,"value":"x"}\n'
     assert cursus("produce", "t", "--jsonl", "--key", "K", stdin=line).status == 0
@@ -160,9 +173,8 @@ def test_where_a_group_starts(broker, cursus):
     created = "Created group g, which stays until its topic is deleted or truncated.\n"
     assert cursus(*read, "g", "--from", "latest") == (0, b"", created)
     cursus("produce", "t", stdin=b"new\n")
-    for start in ("latest", "0", "-1"):
-        again = cursus(*read, "g", "--from", start)
-        assert (again.status, again.out, "cursus offset reset" in again.err) == (0, b"new\n", True)
+    again = cursus(*read, "g", "--from", "latest")
+    assert again == (0, b"new\n", "Group g exists, so it continues at its committed offsets.\n")
     assert cursus(*read, "g").out == b"new\n"
     resumed = cursus(*read, "g", "--from", "earliest")
     assert (resumed.status, resumed.out, "committed offsets" in resumed.err) == (0, b"new\n", True)

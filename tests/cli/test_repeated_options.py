@@ -1,4 +1,4 @@
-"""A repeated option adds a value or replaces it, and is refused where that would mislead."""
+"""A repeated option adds a value, or must have the same value each time."""
 
 import shlex
 import shutil
@@ -26,30 +26,42 @@ def store(tmp_path, monkeypatch):
             runtime.storage.commit_offsets(f"of-{topic}", topic, {0: 1})
 
 
-def test_the_last_value_counts(broker, cursus):
-    created = cursus(*shlex.split("topic create t --partitions 3 --partitions=2 --json --json"))
+def test_an_option_can_be_repeated_with_its_value(broker, cursus):
+    created = cursus(*shlex.split("topic create t --partitions 2 --partitions=2 --json --json"))
     assert (created.json["partitions"], created.err) == (2, "")
 
 
-def test_the_storage_tool_uses_the_last_value_as_upstream_does(store, capfd):
-    assert storage.main(["orphan", "inspect", "-log-dir", "none", "--log-dir=old"]) == 0
-    assert capfd.readouterr().err == ""
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--archive-dir new --topic b", "--topic is given more than once"),
+        ("--archive-dir new --dry-run -dry-run=false", "--dry-run is given more than once"),
+        ("--archive-dir --dry-run", "--archive-dir needs a value, but --dry-run is a flag"),
+    ],
+)
+def test_the_storage_tool_refuses_what_it_would_misread(words, message, tmp_path, capfd):
+    command = ["orphan", "archive", "--log-dir", str(tmp_path), "--topic", "a", *words.split()]
+    assert storage.main(command) == 2
+    assert message in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("words", "option"),
     [
+        ("topic create t --partitions 3 --partitions=2", "--partitions"),
         ("topic create t --read-acl alice --read-acl bob", "--read-acl"),
-        ("topic alter t --write-acl alice --write-acl bob", "--write-acl"),
         ("offset reset g --to earliest --topic a --topic b", "--topic"),
-        ("offset reset --from a.json --from b.json", "--from"),
-        ("restore saved --expect a.json --expect b.json", "--expect"),
+        ("backup --log-dir logs -o a --output b", "--output"),
+        ("ping --token s3cret --token other", "--token"),
+        ("serve --enable-sasl --enable-sasl=false --config absent", "--enable-sasl"),
     ],
 )
-def test_values_that_seem_to_add_up_are_refused(words, option, broker, cursus):
+def test_two_values_are_refused(words, option, broker, cursus):
     done = cursus(*words.split())
-    assert done.status == 2
-    assert f"'{option}': this option cannot be repeated" in done.err
+    assert (done.status, done.err.splitlines()[0]) == (
+        2,
+        f"error: {option} is given more than once, with different values; leave out one of them",
+    )
 
 
 def test_a_parameter_of_a_query_takes_one_value(capfd):

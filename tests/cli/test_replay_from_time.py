@@ -54,19 +54,20 @@ def test_consume_shows_the_zone_and_warns_only_where_it_applies(client, cursus):
 
 def test_consume_names_the_form_of_a_time_for_unix_seconds(client, cursus):
     result = cursus(*READ, "--from", "1788854460")
-    assert (result.status, result.out) == (0, b"")
-    assert f"is an offset. If you mean a time, write --from {TIME}\n" in result.err
-    assert f"write --from {TIME}" in cursus(*READ, "--group", "g", "--from", "1788854460").err
+    assert (result.status, result.out) == (1, b"")
+    assert f"which is at offset 5. If you mean a time, write --from {TIME}\n" in result.err
+    assert f"--to {TIME}" in cursus(*READ, "--group", "g", "--from", "1788854460").err
     assert "a time" not in cursus(*READ, "--from", "99").err
 
 
 def test_the_advice_replays_with_a_new_group(client, cursus):
-    ignored = cursus(*READ, "--group", "mail", "--commit", "--from", TIME)
+    assert cursus(*READ, "--group", "mail", "--commit").status == 0
+    with_group = cursus(*READ, "--group", "mail", "--from", TIME)
     assert cursus("offset", "reset", "mail", "--to", "20260908").rows[0]["new"] == "20260908"
     refused = cursus("offset", "reset", "mail", "--to", TIME, "--execute")
     assert (refused.status, client.committed("mail", "orders", 0)) == (1, 5)
     for command in re.findall("`cursus (.*?)`", refused.err):
-        assert command in ignored.err
+        assert command in with_group.err
         assert cursus(*shlex.split(command)).status == 0
     assert sorted(cursus(*READ, "--group", "NEW").out.split()) == LATER
 

@@ -197,7 +197,7 @@ def test_older_storage_gives_no_inventory(run: Run, tmp_path: Path) -> None:
         (["-log-dir", "x"], {"log-dir": "x"}),
         (["--log-dir=x=y"], {"log-dir": "x=y"}),
         (["--log-dir", "-x"], {"log-dir": "-x"}),
-        (["--log-dir", "a", "--log-dir", "b"], {"log-dir": "b"}),
+        (["--log-dir", "a", "-log-dir=a"], {"log-dir": "a"}),
         (["--log-dir", "a", "--"], {"log-dir": "a"}),
     ],
 )

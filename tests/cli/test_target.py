@@ -32,7 +32,7 @@ def test_half_a_login(
     Path("profiles.yaml").write_text(f"p: {profile}")
     for command in (["ping"], ["topic", "list"]):
         result = cursus(*command, "--profile", "p")
-        assert result.status == 1
+        assert result.status == 2
         assert missing in result.err
         assert "s3cret" not in result.err
 

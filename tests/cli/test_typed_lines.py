@@ -26,3 +26,38 @@ def test_a_cr_that_is_no_line_end_of_a_value_gets_no_warning(broker, cursus):
     assert cursus("produce", "notes", "--whole", stdin=b"c\r\n").err == ""
     assert cursus("produce", "notes", "--jsonl", stdin=b'{"value":"d"}\r\n').err == ""
     assert cursus("consume", "notes", "--until", "end").out == b"a\rb\nc\r\n\nd\n"
+
+
+def test_a_line_without_the_separator_stops_the_command(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    produce = ("produce", "t", "--key-separator", ":")
+    read = ("consume", "t", "--until", "end", "--format", "{key}={value} ")
+    sent = cursus(*produce, stdin=b"a:1\n\n:2\nthree\nd:4\n")
+    assert (sent.status, cursus(*read).out) == (1, b"a=1 =2 ")
+    assert sent.err.splitlines() == [
+        "error: line 4 has no key separator. Give it a key, or begin it with the separator to send "
+        "it without one. The lines before it were sent, so continue at this line, for example "
+        "with `tail -n +4`",
+        "2 accepted, 0 unknown, and nothing else was stored; the first record that the broker has "
+        "not confirmed is line 4",
+    ]
+    assert cursus(*produce, stdin=b":three\nd:4\n\n") == (0, b"", "")
+    assert cursus(*read).out == b"a=1 =2 =three d=4 "
+
+
+def test_a_fixed_key_is_for_the_lines_without_the_separator(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    sent = cursus("produce", "t", "--key-separator", " ", "--key", "K", stdin=b"a 1\ntwo\n")
+    shown = cursus("consume", "t", "--until", "end", "--format", "{key}={value} ")
+    assert (sent.status, shown.out) == (0, b"a=1 K=two ")
+
+
+def test_the_file_of_a_line_without_the_separator_is_named(broker, cursus, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "first").write_text("a:1\nb:2\n")
+    (tmp_path / "second").write_text("c:3\nfour\n")
+    cursus("topic", "create", "t", "--partitions", "1")
+    sent = cursus("produce", "t", "--key-separator", ":", "-f", "first", "-f", "second")
+    assert "error: line 2 of second has no key separator" in sent.err
+    assert sent.err.endswith("is line 4\nthis number counts the lines of all files together\n")
+    assert cursus("consume", "t", "--until", "end").out == b"1\n2\n3\n"

@@ -58,7 +58,6 @@ def test_an_offset_beyond_the_end(broker, cursus):
     assert warning in cursus("consume", "t", "--group", "g", "--until", "end").err
     shown = cursus("offset", "get", "g", "--json")
     assert (warning in shown.err, shown.json[0]["lag"]) == (True, None)
-    assert "10 is beyond the end 3" in cursus("consume", "t", "--from", "10", "--until", "end").err
     assert cursus("consume", "t", "--from", "3", "--until", "end") == (0, b"", "")
 
 

@@ -68,8 +68,8 @@ def wait_for_updates(shop):
     ("options", "message"),
     [
         ("--every 5 -o x", "--every needs --update"),
-        ("--update x --series y", "--update takes only"),
-        ("--update=", "The value of --update is empty"),
+        ("--update x --series y", "--series and --update cannot be used together"),
+        ("--update=", "the value of --update is empty"),
         *((f"--update x --every {it}", "not more than 0") for it in ("0", "-1s", "nan")),
         *((f"--update x --every {it}", "at most one day") for it in ("86401", "25h", "inf")),
         ("--update x --every soon", "is not a duration"),

@@ -141,9 +141,9 @@ def test_an_inspector_that_dies_gives_no_result(monkeypatch):
     ("options", "message"),
     [
         ([], "Pass either"),
-        (["-o", "a", "--series", "b"], "Pass either"),
-        (["-o", "a", "--keep", "2"], "need --series"),
-        (["-o", "a", "--new-series"], "need --series"),
+        (["-o", "a", "--series", "b"], "--output and --series cannot be used together"),
+        (["-o", "a", "--keep", "2"], "--keep needs --series"),
+        (["-o", "a", "--new-series"], "--new-series needs --series"),
         (["--series", "b", "--keep", "0"], "--keep"),
         (["--series", ""], "--series is empty"),
         (["--series", "b", "--config", ""], "--config is empty"),

@@ -371,7 +371,6 @@ def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, o
         (recover("--fill-from", out), "nothing may be written"),
         (recover(of=out / "new-unfinished" / "log"), "is inside"),
         (recover(to=out / "absent" / "new"), "cannot write in"),
-        (recover(to=""), "a path is empty"),
         (recover("--expect", source / layout.MANIFEST), "not a file of expectations"),
         (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 3.1 MiB"),
     ):

@@ -63,6 +63,8 @@ class Broker:
     metrics_url: str
 
     def __init__(self, log_dir: str | os.PathLike[str], /, **settings: object) -> None:
+        if not log_dir:  # Path("") is the working directory
+            raise BrokerFailure(f"log_dir must be the path of a directory, not {log_dir!r}")
         self.log_dir = Path(log_dir).absolute()
         self._settings: dict[str, object] = dict(_DEFAULTS)
         self._config = _check_settings(self._settings | settings)

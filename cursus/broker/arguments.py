@@ -1,113 +1,151 @@
 """Apply the rule of :mod:`cursus.formats.arguments` to the engine's settings and offsets."""
 
-import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from difflib import get_close_matches
 from typing import Any, Final
 
 from cursus.formats.arguments import (
+    ArgumentError,
     argument_error,
     read_flag,
     read_integer,
     read_number,
     to_number,
-    warn,
-    warn_unused,
 )
+from cursus.formats.enum_names import enum_text
+from cursus.formats.metadata.manifest import POLICY
+from cursus.formats.metadata.topic_changes import ACCESS_LISTS
+from cursus.replay.startup_config import STARTUP_KEYS
+from cursus.settings.keys import find_intended
 from cursus.settings.logs import LogSettings
-from cursus.settings.table import SETTINGS, correct_setting
+from cursus.settings.table import SETTINGS, ConfigError, parse_cleanup_policy
 
-#: A number in a text has no effect on these. To apply it could expire IDs or prevent a startup.
-STARTUP_LIMITS: Final = (
-    "transactional_id_expiration_ms",
-    "max_topics",
-    "max_partitions_per_topic",
-    "max_partitions",
+_TOPIC_KEYS: Final = (
+    "partitions",
+    "replication_factor",
+    "idempotent",
+    "event_sourcing",
+    *POLICY.members,
 )
-_RETENTION_LIMITS: Final = ("log_retention_hours", "log_retention_bytes")
-#: ``StartupConfig`` also reads these limits by their names in JSON files.
-_JSON_KEYS: Final = {SETTINGS[key].json_key: key for key in STARTUP_LIMITS}
+#: These limits delete data, so a number in a text is not converted. A broker refuses it too.
+_DELETING_LIMITS: Final = (
+    "log_retention_hours",
+    "log_retention_bytes",
+    "transactional_id_expiration_ms",
+)
+#: These settings count something. The other numbers are only compared, and can have a fraction.
+_WHOLE_NUMBERS: Final = (*STARTUP_KEYS, "log_index_interval_bytes", "channel_buffer_size")
+#: The second names of some settings: those in JSON files, and those in ``LogSettings``.
+_ALIASES: Final = {
+    **{SETTINGS[key].json_key: key for key in STARTUP_KEYS},
+    "min_free_bytes": "storage_min_free_bytes",
+    "min_free_percent": "storage_min_free_percent",
+}
 
 
 def read_settings(settings: Mapping[str, Any], known: Collection[str]) -> dict[str, Any]:
-    """Return the ``known`` settings that have a value, and warn of the other keys."""
-    values = {}
+    """Return the settings that have a value, by their keys, which must be ``known``."""
+    if not hasattr(settings, "items"):
+        raise argument_error("settings", settings, 'a mapping such as {"log_retention_hours": 24}')
+    values: dict[str, Any] = {}
     for name, given in settings.items():
-        key = _JSON_KEYS.get(name, name)
-        if key in known:
-            if (value := _read_setting(key, given)) is not None:
-                values[name] = value
-        elif key in SETTINGS:
-            warn_unused(key, "in the embedded engine")
-        else:
-            similar = get_close_matches(str(key).lower(), known, n=1)
-            advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
-            warn_unused(key, f"because it is not a setting; {advice}")
+        if (key := _ALIASES.get(name, name)) not in known:
+            raise _unknown_setting_error(name, known)
+        if given is not None:
+            value = read_setting(key, given)
+            if values.setdefault(key, value) != value:
+                raise ArgumentError(f"{key} is given under two names; remove one of them")
     return values
 
 
-def _read_setting(key: str, given: Any) -> Any:
-    if key == "event_sourcing":
-        return given
-    if key == "log_record_checksums":
-        return None if given is None else read_flag(key, given)
+def _unknown_setting_error(name: object, known: Collection[str]) -> ArgumentError:
+    if name in SETTINGS:
+        return ArgumentError(f"{name} has no effect in the embedded engine; remove it")
+    if (intended := find_intended(str(name))) in known:
+        advice = f"did you mean {intended}?"
+    else:
+        advice = f"use {', '.join(sorted(set(known)))}"
+    return ArgumentError(f"{name!r} is not a setting of the engine; {advice}")
+
+
+def read_setting(key: str, given: Any) -> Any:
+    """Return the value of a setting, if a broker would accept it. ``None`` is the default."""
+    if (setting := SETTINGS.get(key)) is None:
+        return _convert(key, given)
+    if given is None:
+        return setting.default
+    value = _convert(key, given)
+    with _as_argument_error(key):
+        return setting.accept(value)
+
+
+def _convert(key: str, given: Any) -> Any:
+    """Return a value in the type of its setting."""
+    if key in {"log_record_checksums", "event_sourcing"}:
+        return read_flag(key, given)
     if key == "log_cleanup_policy":
-        return _read_text(key, given)
-    if key in STARTUP_LIMITS:
-        if given is not None and (type(given) is not int or correct_setting(key, given) != given):
-            warn(key, given, "an int above 0", "it is ignored")
-        return given
-    if key in _RETENTION_LIMITS:
-        value = -1 if to_number(given) == -1 else given
-        if value and isinstance(value, str):  # to apply it would begin to delete records
-            warn(key, given, "a number", "this limit deletes nothing")
-            return -1
-    elif "min_free" in key:
-        value = to_number(given)
-        if not isinstance(value, int | float):
-            warn(key, given, "a number", "it is ignored")
-            return None
-    elif (value := read_number(key, given)) is None:
-        return None
-    if key in SETTINGS and (corrected := correct_setting(key, value)) != value:
-        warn(key, given, "a value of this setting", f"{corrected} is used")
-        return corrected
-    return value
+        with _as_argument_error(key):
+            return parse_cleanup_policy(_read_text(key, given) or SETTINGS[key].default)
+    if key in _DELETING_LIMITS and isinstance(given, str) and to_number(given) != -1:
+        raise argument_error(key, given, "an int", "it deletes data, so convert it yourself")
+    if key == "channel_buffer_size":
+        return read_integer(key, given, minimum=1)
+    return read_integer(key, given) if key in _WHOLE_NUMBERS else read_number(key, given)
+
+
+@contextmanager
+def _as_argument_error(key: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ArgumentError(f"{key}: {error}") from None
 
 
 def read_log_settings(log: LogSettings, topic_defaults: Mapping[str, Any]) -> LogSettings:
-    """Convert the numbers of settings that a program has built, and warn of unusable values."""
-    if not hasattr(log, "log_index_size_bytes"):
+    """Convert the settings that a program has built. Sizes can be smaller than in a broker."""
+    if not isinstance(log, LogSettings):
         raise argument_error("log", log, "LogSettings")
-    converted: dict[str, Any] = {}
+    values = {}
     for item in fields(LogSettings):
         key, given = item.name, getattr(log, item.name)
-        if key in {"log_cleanup_policy", "event_sourcing"}:
-            topic_key = key.removeprefix("log_")
-            if given and given != item.default and topic_key not in (topic_defaults or ()):
-                warn_unused(key, f"in LogSettings; pass {topic_key} to create_topic()")
-        elif key == "log_record_checksums":
-            if (flag := given is None or read_flag(key, given)) is not given:
-                converted[key] = flag
-        elif key in (*_RETENTION_LIMITS, "log_segment_roll_ms") and not hasattr(given, "__float__"):
-            # To convert it could begin to delete records, also because of another limit.
-            warn(key, given, "a number", "the maintenance that needs it will fail")
-        elif (value := read_number(key, given, item.default, needed=False)) is not given:
-            converted[key] = value
-    return replace(log, **converted) if converted else log
+        read = read_setting if key == "log_min_cleanable_dirty_ratio" else _convert
+        values[key] = item.default if given is None else read(key, given)
+    # Every topic has its own value for these two, which replaces the one in ``log``.
+    for key in ("log_cleanup_policy", "event_sourcing"):
+        topic_key = key.removeprefix("log_")
+        if values[key] != getattr(LogSettings(), key) and topic_key not in topic_defaults:
+            advice = f"pass {topic_key} to create_topic() instead"
+            raise ArgumentError(f"{key} has no effect in LogSettings; {advice}")
+    return replace(log, **values)
 
 
-def read_topic_setting(key: str, given: Any) -> Any:
+def read_topic_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a topic, from the argument ``name``, as plain values."""
+    if not hasattr(settings, "items"):
+        raise argument_error(name, settings, 'a mapping such as {"partitions": 3}')
+    values = {}
+    for given_key, value in settings.items():
+        if (key := enum_text(given_key)) not in _TOPIC_KEYS:
+            similar = get_close_matches(str(key).lower(), _TOPIC_KEYS, 1)
+            advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_TOPIC_KEYS)}"
+            raise ArgumentError(f"{key!r} is not a setting of a topic; {advice}")
+        values[key] = _read_topic_setting(key, enum_text(value))
+    return values
+
+
+def _read_topic_setting(key: str, given: Any) -> Any:
     """Return a value of the type that the manifest needs. Any other would prevent a startup."""
     if key in {"idempotent", "event_sourcing"}:
         return read_flag(key, given)
-    if key in {"read_acl", "write_acl"}:
-        if isinstance(given, str | bytes) or not hasattr(given, "__iter__"):
-            raise argument_error(key, given, "a list of principals")
-        return tuple(given)
+    if key in ACCESS_LISTS:
+        # A mapping such as {"alice": False} would admit all of its keys.
+        if isinstance(given, str | bytes | Mapping) or not hasattr(given, "__iter__"):
+            raise argument_error(key, given, 'a list of principals, such as ["alice"]')
+        return tuple(_read_text(f"a principal in {key}", enum_text(item)) for item in given)
     if key in {"cleanup_policy", "partitioner", "auth_policy"}:
-        return given and _read_text(key, given)
+        return _read_text(key, given)
     if given is None and key == "min_in_sync_replicas":
         return None
     return read_integer(key, given)
@@ -118,20 +156,9 @@ def read_offsets(offsets: Any) -> dict[int, int]:
     if not hasattr(offsets, "items"):
         raise argument_error("offsets", offsets, "a mapping from partitions to offsets")
     return {
-        # To round an offset up would skip a record.
-        read_partition(partition): read_integer("offset", offset, math.floor)
+        read_integer("partition", partition): read_integer("offset", offset)
         for partition, offset in offsets.items()
     }
-
-
-def read_partition(given: Any) -> int:
-    """Return the number of a partition. To round it would choose another partition."""
-    if type(given) is int:
-        return given
-    number = read_number("partition", given)
-    if number is None or number % 1:
-        raise argument_error("partition", given, "a whole number")
-    return int(number)
 
 
 def _read_text(key: str, given: Any) -> str:

@@ -32,19 +32,18 @@ Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sectio
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
-from difflib import get_close_matches
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from cursus.broker.arguments import read_topic_setting
+from cursus.broker.arguments import read_topic_settings
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.group_steps import GroupSteps
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.catalogue.findings import FormatError
-from cursus.formats.arguments import ArgumentError, argument_error
+from cursus.formats.arguments import read_flag, read_integer
 from cursus.formats.enum_names import enum_text
-from cursus.formats.metadata.manifest import POLICY, TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.metadata.topic_changes import (
     Intent,
     describe_conflict,
@@ -55,14 +54,6 @@ from cursus.storage.disk.executor import Executor
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
-
-_SETTINGS: Final = (
-    "partitions",
-    "replication_factor",
-    "idempotent",
-    "event_sourcing",
-    *POLICY.members,
-)
 
 
 class Lifecycle:
@@ -125,7 +116,7 @@ class Lifecycle:
         lists stay as they are.
         """
         name = enum_text(name)
-        fields = _normalize_settings(given)
+        fields = read_topic_settings("given", given)
         return await self._steps.run(partial(self._define, name, fields, intent, stored))
 
     async def _define(
@@ -222,7 +213,8 @@ class Lifecycle:
 
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
-        return await self._steps.run(partial(self._truncate, enum_text(name), expected_revision))
+        revision = read_integer("expected_revision", expected_revision)
+        return await self._steps.run(partial(self._truncate, enum_text(name), revision))
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.truncating_topics:
@@ -324,6 +316,7 @@ class Lifecycle:
         gets all of its partitions. With ``at_latest``, a new group begins at their ends.
         """
         group, topic = enum_text(group), enum_text(topic)
+        at_latest = read_flag("at_latest", at_latest)
         return await self._steps.run(
             partial(self.group_steps.register, group, topic, partition_count, at_latest)
         )
@@ -341,18 +334,3 @@ class Lifecycle:
         return await self._steps.run(
             partial(self.group_steps.delete, enum_text(group), active_members)
         )
-
-
-def _normalize_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a topic as plain values. Raises ``ArgumentError``."""
-    if not hasattr(fields, "items"):
-        raise argument_error("given", fields, 'a mapping such as {"partitions": 3}')
-    values = {}
-    for given_key, value in fields.items():
-        if (key := enum_text(given_key)) in _SETTINGS:
-            values[key] = read_topic_setting(key, enum_text(value))
-        else:
-            similar = get_close_matches(str(key).lower(), _SETTINGS, 1)
-            advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_SETTINGS)}"
-            raise ArgumentError(f"{key!r} is not a setting of a topic; {advice}")
-    return values

@@ -39,6 +39,7 @@ from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_s
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics, find_segment_ends
 from cursus.catalogue.findings import Step
+from cursus.formats.arguments import read_flag
 from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record, require_bytes_fields
 from cursus.host.tasks import start_task
@@ -299,6 +300,8 @@ class Storage:
         ``fetched``. On ``NotReadyError``, it awaits the error's ``prepare()``, and retries with the
         result.
         """
+        if type(idempotent) is not bool:
+            idempotent = read_flag("idempotent", idempotent)
         if is_on_loop(self._loop, self._executor):
             return self._publish(self._partition(topic, partition), records, idempotent, fetched)
         return self._call_exclusively(

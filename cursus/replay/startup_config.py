@@ -6,9 +6,9 @@ both reach the same verdict.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
-from cursus.settings.table import DEFAULTS, SETTINGS, Config, correct_setting
+from cursus.settings.table import DEFAULTS, Config
 
 DEFAULT_EXPIRATION_MS: Final = DEFAULTS.transactional_id_expiration_ms
 DEFAULT_INDEX_BYTES: Final = DEFAULTS.log_index_size_bytes
@@ -37,15 +37,9 @@ class StartupConfig:
     index_bytes: int = DEFAULT_INDEX_BYTES
 
     @classmethod
-    def from_settings(cls, settings: Mapping[str, object]) -> StartupConfig:
-        """Read these settings from the configuration of a broker. Other settings are ignored."""
-        values: dict[str, int] = {}
-        for name, key in _KEYS.items():
-            value = settings.get(key, settings.get(SETTINGS[key].json_key))
-            # Ignore a value that the broker would refuse.
-            if type(value) is int and correct_setting(key, value) == value:
-                values[name] = value
-        return cls(**values)
+    def from_settings(cls, settings: Mapping[str, Any]) -> StartupConfig:
+        """Take these settings from a broker's checked configuration. Others are ignored."""
+        return cls(**{name: settings[key] for name, key in _KEYS.items() if key in settings})
 
     @classmethod
     def from_config(cls, config: Config) -> StartupConfig:

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from cursus.console.display import safe_text
 from cursus.settings import access, document, keys, lookalikes
 from cursus.settings.table import SETTINGS, VARIABLES, Config, ConfigError
 from cursus.settings.values import error_context, from_node, from_text, parse_boolean
@@ -152,11 +151,7 @@ class Reader:
 
     def _accept(self, key: str, value: Any, source: str) -> Given:
         """Return what a parsed value means. Raises :class:`ConfigError` if it is unusable."""
-        setting = SETTINGS[key]
-        if (rule := setting.rule) is not None and not rule.accepts(value):
-            if not (rule.zero_is_default and value == 0):
-                raise ConfigError(f"{safe_text(repr(value), 60)} is not allowed; {rule.advice}")
-            value = setting.default
+        value = SETTINGS[key].accept(value)
         if key in PATHS and value.startswith("~"):
             if os.path.lexists(value):
                 # The data may be in a directory that is literally named ~, and must not seem lost.

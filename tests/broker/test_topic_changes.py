@@ -49,7 +49,7 @@ def test_access_lists_apply_or_are_refused(storage):
         ({"read_acl": "hr", "write_acl": ["hr"]}, "read_acl must be a list of principals"),
         ({"read_acl": ["hr"], "write_acl": b"hr"}, "write_acl must be a list of principals"),
         ({"read_acl": [], "write_acl": []}, "would ignore the empty read_acl and write_acl"),
-        ({"read_acl": [], "auth_policy": None}, "would ignore the empty read_acl"),
+        ({"read_acl": [], "auth_policy": ""}, "would ignore the empty read_acl"),
     ],
 )
 def test_a_setting_that_would_be_misread_is_refused(storage, settings, text):

@@ -194,9 +194,7 @@ def test_limits_refuse_only_where_the_configuration_sets_them(small: Path) -> No
 
 
 def test_settings_are_picked_out_of_a_whole_configuration() -> None:
-    config = StartupConfig.from_settings(
-        {"max.topics": 7, "max_partitions": True, "transactional_id_expiration_ms": "x"}
-    )
+    config = StartupConfig.from_settings({"max_topics": 7, "log_dir": "logs"})
     assert config == StartupConfig(max_topics=7)
 
 

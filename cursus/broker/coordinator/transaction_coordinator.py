@@ -36,11 +36,13 @@ from typing import Any, Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
+from cursus.broker.arguments import read_offsets
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.topics import Topics
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
+from cursus.formats.arguments import read_integer
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
@@ -258,6 +260,8 @@ class Coordinator:
         transaction = self._require_open(owner)
         if (topic := enum_text(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
+        if type(partition) is not int:  # a stored 1.0 would prevent a startup
+            partition = read_integer("partition", partition)
         index = self._staged_index(transaction)
         original = index.by_request.get(request)
         record = original or self._new_record(transaction, request, partition, index)
@@ -348,6 +352,7 @@ class Coordinator:
     ) -> None:
         """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
         group_name, member_id, generation = member
+        generation, offsets = read_integer("generation", generation), read_offsets(offsets)
         topic, group_name = enum_text(topic), enum_text(group_name)
         member = (group_name, member_id, generation)
         transaction = self._require_open(owner)

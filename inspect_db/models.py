@@ -43,13 +43,14 @@ from inspect_db.schema import (
     schema_objects,
 )
 from inspect_db.sql import parameters
+from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.lexer import end_comments, tokens_of
 from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 
 _NO_ZONE: Final = (
-    "a time without a zone was compared as text with a space after the date, but stored times have "
-    "a T there. To compare it with stored times, give it a zone."
+    "a time without a zone is compared with an expression whose form of times is unknown. To "
+    "compare it with stored times, give it a zone; otherwise, pass the text that you want compared."
 )
 
 
@@ -267,7 +268,7 @@ def _time_for_comparison(
     if "word" in operand_kinds:
         return value.replace(tzinfo=UTC)  # any time in such a column is in UTC
     if operand_kinds:  # some other expression, whose spelling of times is unknown
-        warnings.warn(_NO_ZONE, stacklevel=2)
+        raise QueryError(_NO_ZONE)
     return value.isoformat(" ", "microseconds")  # as SQLAlchemy writes it
 
 

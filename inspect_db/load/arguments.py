@@ -1,5 +1,6 @@
 """Apply the rule of :mod:`cursus.formats.arguments` to the options of :func:`inspect_db.build`."""
 
+import logging
 import os
 import time
 from collections.abc import Mapping
@@ -10,17 +11,17 @@ from cursus.formats import timestamps
 from cursus.formats.arguments import (
     ArgumentError,
     argument_error,
-    log,
     read_flag,
-    read_number,
+    read_integer,
     to_word,
-    warn,
 )
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import ConfigError
 from inspect_db.failure import Failure
 from inspect_db.load.options import BuildOptions
+
+log = logging.getLogger("inspect_db")
 
 _TIME: Final = "a datetime with a time zone, or nanoseconds since the year 1"
 
@@ -30,17 +31,16 @@ def read_build_options(given: Mapping[str, Any]) -> BuildOptions:
     options = dict(given)
     options["as_of"] = _read_time(given.get("as_of"))
     options["config"] = _read_config(given.get("config"))
-    options["payload_bytes"] = read_number(
-        "payload_bytes", given.get("payload_bytes"), 0, needed=False
-    )
-    options["jobs"] = read_number("jobs", given.get("jobs"), needed=False)
+    for name, minimum in (("payload_bytes", 0), ("jobs", 1)):
+        if (value := options.pop(name, None)) is not None:
+            options[name] = read_integer(name, value, minimum=minimum)
     for name in ("hashes", "update", "force"):
         options[name] = read_flag(name, given.get(name))
     options["history"] = _read_paths("history", given.get("history"))
     # Rows have the keys of records, so only the exact words ask for them.
     options["records"] = records = to_word(given.get("records", "all"), ["none"])
     if records not in ("all", "internal", "none"):
-        warn("records", records, '"all", "internal" or "none"', "no record gets a row")
+        raise argument_error("records", records, '"all", "internal" or "none"')
     return BuildOptions(**options)
 
 
@@ -52,24 +52,25 @@ def _read_paths(name: str, given: Any) -> tuple[str, ...]:
         raise argument_error(name, given, "a path or a list of paths") from None
 
 
-def _read_time(as_of: Any) -> Any:
+def _read_time(as_of: Any) -> int:
     if as_of is None:
         return timestamps.from_unix_ns(time.time_ns())
     if isinstance(as_of, datetime) and as_of.tzinfo is not None:
         return (as_of - datetime(1, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1) * 1000
-    if not hasattr(as_of, "__float__"):
+    if not isinstance(as_of, int | float):
         raise argument_error("as_of", as_of, _TIME)
-    if as_of < timestamps.from_unix_ns(0):  # probably a Unix time
-        warn("as_of", as_of, _TIME, "the build assumes a startup before 1970")
-    return as_of
+    if as_of < timestamps.from_unix_ns(0):
+        advice = "for a Unix time, pass datetime.fromtimestamp(seconds, UTC)"
+        raise argument_error("as_of", as_of, _TIME, advice)
+    return read_integer("as_of", as_of)
 
 
 def _read_config(config: Any) -> StartupConfig:
-    if not config:
+    if config is None:
         return StartupConfig()
     if isinstance(config, StartupConfig):
         return config
-    if not isinstance(config, str | os.PathLike):
+    if not (config and isinstance(config, str | os.PathLike)):
         raise argument_error("config", config, "the path of a broker's configuration file")
     try:
         loaded = load_to_predict(os.fspath(config))

@@ -9,6 +9,7 @@ from sqlalchemy import func
 from support import database_help
 
 from inspect_db import models
+from inspect_db.sql.catalogue import QueryError
 
 AT = models.tables["events"].c.at
 MOMENT = datetime(2026, 9, 7, 10, 30, tzinfo=UTC)
@@ -62,8 +63,8 @@ def test_a_time_without_a_zone_comes_back_and_can_be_printed(connection):
     assert str(printed) == "julianday('2026-09-07 10:30:00.000000')"
 
 
-def test_a_time_without_a_zone_beside_an_unknown_form_gets_a_warning(connection):
-    with pytest.warns(UserWarning, match="without a zone"):
+def test_a_time_without_a_zone_beside_an_unknown_form_is_refused(connection):
+    with pytest.raises(QueryError, match=r"without a zone.*give it a zone"):
         connection.scalar(sa.select(func.printf("%s", AT) > MOMENT.replace(tzinfo=None)))
 
 

@@ -41,6 +41,7 @@ from cursus.client.network.responses import (
     TransactionStatus,
     Truncated,
 )
+from cursus.client.placement import cursus_client_partitioner
 from cursus.client.producer.producer import Producer
 from cursus.client.producer.sender import Delivery, Receipt
 from cursus.client.transaction import Transaction
@@ -85,4 +86,5 @@ __all__ = [
     "Truncated",
     "Unavailable",
     "VersionConflict",
+    "cursus_client_partitioner",
 ]

@@ -9,8 +9,13 @@ from dataclasses import asdict, dataclass, field
 from cursus.client import sync
 from cursus.client.network import responses
 from cursus.client.topics import define_topic
-from cursus.official.config import ConnectionConfig, connection_options, default_brokers
-from cursus.official.connecting import call_seconds, connect_sync, official_errors
+from cursus.official.config import (
+    ConnectionConfig,
+    connection_options,
+    default_brokers,
+    read_fields,
+)
+from cursus.official.connecting import call_seconds, connect_sync, official_errors, require_config
 from cursus.official.types import TopicCleanupPolicy
 
 
@@ -27,6 +32,9 @@ class AdminConfig:
     tls_key_path: str | None = None
     principal: str | None = None
     auth_token: str | None = None
+
+    def __post_init__(self) -> None:
+        read_fields(self, AdminConfig)
 
 
 @dataclass
@@ -112,7 +120,8 @@ class AdminClient:
     """Creates, changes and deletes topics. Each call opens a new connection."""
 
     def __init__(self, config: AdminConfig | None = None) -> None:
-        self._config = config or AdminConfig()
+        self._config = AdminConfig() if config is None else config
+        require_config(self._config, AdminConfig)
 
     def _run_with_client[Result](self, work: Callable[[sync.Client], Result]) -> Result:
         config = self._config

@@ -10,6 +10,7 @@ import asyncio
 from typing import Self
 
 from cursus.client import AggregateSnapshot, Client, EventStore, History
+from cursus.formats.arguments import read_integer
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import CALL_SECONDS, connect, may_close, official_errors
 from cursus.official.errors import ProtocolError
@@ -23,6 +24,11 @@ from cursus.official.types import (
     aggregate_key_of,
     text_of,
 )
+
+
+def first_version(from_version: int | None) -> int:
+    """Return the version at which a read begins. The official client writes 0 for the first."""
+    return max(read_integer("from_version", from_version or 0, minimum=0), 1)
 
 
 def snapshot_of(found: AggregateSnapshot | None) -> Snapshot | None:
@@ -132,7 +138,7 @@ class AsyncEventStore:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusal_is_connection_error=True):
             store = await self._connect_store()
-            return stream_data(await store.read(aggregate_key_of(key), max(from_version or 1, 1)))
+            return stream_data(await store.read(aggregate_key_of(key), first_version(from_version)))
 
     async def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""

@@ -1,11 +1,19 @@
 """Configuration classes with the fields and defaults of the official client (``cursus-client``)."""
 
+import os
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import Any, Final
 
 from cursus.client.sync import ClientOptions
-from cursus.formats.arguments import read_flag, read_number, warn_unused
-from cursus.official.types import Acks, AutoOffsetReset, ConsumerMode, IsolationLevel
+from cursus.formats.arguments import (
+    ArgumentError,
+    argument_error,
+    read_flag,
+    read_integer,
+    read_number,
+)
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.official.types import Acks, AutoOffsetReset, ConsumerMode, IsolationLevel, text_of
 from cursus.wire.tls import client_context
 
 __all__ = [
@@ -29,19 +37,44 @@ def default_brokers() -> list[str]:
     return list(LOCAL)
 
 
-def read_fields(config: object, kind: Any, unused: tuple[str, ...] = ()) -> None:
-    """Convert the switches and numbers of the dataclass ``kind``, and warn of unused settings."""
+#: The numbers that count something, each with its lowest value. The others are durations.
+_COUNTS: Final = {
+    "partitions": 1,
+    "batch_size": 0,
+    "buffer_size": 0,
+    "commit_batch_size": 0,
+    "max_retries": 0,
+}
+#: The durations for which 0 cannot work.
+_POSITIVE: Final = ("heartbeat_interval_ms", "timeout_ms", "request_timeout_ms")
+#: The metadata of a field that has no effect, and therefore takes any value.
+_UNUSED: Final = {"unused": True}
+
+
+def read_fields(config: object, kind: Any) -> None:
+    """Convert the switches and numbers of the dataclass ``kind``. Raises ``ArgumentError``."""
     for item in fields(kind):
         name, value = item.name, getattr(config, item.name)
-        if name in unused:
-            if value != item.default:
-                warn_unused(name, f"in {kind.__name__}")
-        elif isinstance(item.default, bool):
+        if item.metadata == _UNUSED:
+            continue
+        if isinstance(item.default, bool):
             setattr(config, name, read_flag(name, value))
-        elif isinstance(item.default, int | float) and type(value) is not type(item.default):
-            # Only the commit interval, the one float, has a meaning for None.
-            default = item.default if isinstance(item.default, int) else None
-            setattr(config, name, read_number(name, value, default, needed=False))
+        elif isinstance(item.default, int):
+            setattr(config, name, read_amount(name, item.default if value is None else value))
+        elif isinstance(item.default, float) and value is not None:  # None: no automatic commits
+            setattr(config, name, read_amount(name, value))
+
+
+def read_amount(name: str, value: object) -> Any:
+    """Return a count or a duration. Other clients take -1 for "no limit", so it is refused."""
+    if name in _COUNTS:
+        return read_integer(name, value, minimum=_COUNTS[name])
+    number = read_number(name, value)
+    if number <= 0 and name in _POSITIVE:
+        raise argument_error(name, value, "above 0")
+    if number < 0:
+        raise argument_error(name, value, "0 or more")
+    return number
 
 
 @dataclass
@@ -66,19 +99,17 @@ class ProducerConfig:
     tls_key_path: str | None = None
     principal: str | None = None
     auth_token: str | None = None
-    #: The following settings have no effect, as in the official client.
-    command_timeout_ms: int = 5000
-    max_inflight_requests: int = 5
-    leader_staleness_ms: int = 30000
+    command_timeout_ms: int = field(default=5000, metadata=_UNUSED)
+    max_inflight_requests: int = field(default=5, metadata=_UNUSED)
+    leader_staleness_ms: int = field(default=30000, metadata=_UNUSED)
 
     def __post_init__(self) -> None:
-        unused = ("command_timeout_ms", "max_inflight_requests", "leader_staleness_ms")
-        read_fields(self, ProducerConfig, unused)
+        read_fields(self, ProducerConfig)
 
 
 @dataclass
 class ConsumerConfig:
-    """Settings of a consumer."""
+    """Settings of a consumer. ``group_id`` is required."""
 
     topic: str
     brokers: list[str] = field(default_factory=default_brokers)
@@ -91,7 +122,7 @@ class ConsumerConfig:
     commit_batch_size: int = 100
     auto_commit_interval_s: float = 5.0
     heartbeat_interval_ms: int = 3000
-    metadata_refresh_interval_ms: int = 30000
+    metadata_refresh_interval_ms: int = field(default=30000, metadata=_UNUSED)
     max_retries: int = 3
     max_backoff_ms: int = 10000
     compression_type: str = "none"
@@ -99,15 +130,27 @@ class ConsumerConfig:
     tls_key_path: str | None = None
     principal: str | None = None
     auth_token: str | None = None
-    #: The following settings have no effect, as in the official client.
-    command_timeout_ms: int = 5000
-    session_timeout_ms: int = 30000
-    max_poll_records: int = 100
-    batch_size: int = 100
+    command_timeout_ms: int = field(default=5000, metadata=_UNUSED)
+    session_timeout_ms: int = field(default=30000, metadata=_UNUSED)
+    max_poll_records: int = field(default=100, metadata=_UNUSED)
+    batch_size: int = field(default=100, metadata=_UNUSED)
 
     def __post_init__(self) -> None:
-        unused = ("command_timeout_ms", "session_timeout_ms", "max_poll_records", "batch_size")
-        read_fields(self, ConsumerConfig, (*unused, "consumer_id", "metadata_refresh_interval_ms"))
+        read_fields(self, ConsumerConfig)
+
+
+def require_group(config: ConsumerConfig) -> str:
+    """Return the name of a consumer's group. Raises ``ArgumentError`` if there is none.
+
+    The official client then uses one group for all programs, which take each other's records.
+    """
+    if not config.group_id:
+        raise ArgumentError(
+            "ConsumerConfig needs a group_id, because consumers without one would share a group "
+            "and take each other's records; give each program its own, or pass "
+            f'group_id="{DEFAULT_GROUP}" to keep the offsets that it has committed without one'
+        )
+    return text_of(config.group_id)
 
 
 @dataclass(frozen=True)
@@ -124,15 +167,21 @@ class ConnectionConfig:
 def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfig) -> ClientOptions:
     """Convert these settings to arguments for :class:`cursus.client.Client`.
 
-    ``None`` and an empty text mean absent. Raises ``ValueError`` for an invalid setting.
+    ``None`` and an empty text mean absent. Raises ``ArgumentError`` for an invalid setting.
     """
-    login = config.principal, config.auth_token
-    is_incomplete_login = None in login and any(login)
-    if is_incomplete_login:
-        raise ValueError("principal and auth_token are given together or not at all")
+    if bool(config.principal) != bool(config.auth_token):
+        raise ArgumentError("principal and auth_token are given together or not at all")
+    for name in ("tls_cert_path", "tls_key_path"):
+        if (path := getattr(config, name)) and not isinstance(path, str | bytes | os.PathLike):
+            raise argument_error(name, path, "the path of a file")
+    if config.tls_key_path and not config.tls_cert_path:
+        raise ArgumentError(
+            "tls_key_path needs tls_cert_path, which enables TLS; pass the path of the "
+            "certificate too, or remove tls_key_path to connect without encryption"
+        )
     compression = config.compression_type or "none"
-    if compression not in {"none", "gzip", "snappy", "lz4"}:
-        raise ValueError(f"compression_type {config.compression_type!r} is unknown")
+    if compression not in ("none", "gzip", "snappy", "lz4"):
+        raise argument_error("compression_type", compression, '"none", "gzip", "snappy" or "lz4"')
     options = ClientOptions(
         compression=compression,
         principal=config.principal or "",
@@ -144,6 +193,4 @@ def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfi
         if config.tls_key_path:
             context.load_cert_chain(config.tls_cert_path, config.tls_key_path)
         options["tls"] = context
-    elif config.tls_key_path:
-        warn_unused("tls_key_path", "without tls_cert_path, so the connection is not encrypted")
     return options

@@ -8,7 +8,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 from cursus.client import (
@@ -20,8 +20,15 @@ from cursus.client import (
     sync,
 )
 from cursus.client.sync import ClientOptions
-from cursus.formats.arguments import argument_error, read_number, to_number
-from cursus.official.config import LOCAL, ConsumerConfig, ProducerConfig, connection_options
+from cursus.formats.arguments import Seconds, argument_error
+from cursus.official.config import (
+    LOCAL,
+    ConsumerConfig,
+    ProducerConfig,
+    connection_options,
+    read_amount,
+    read_fields,
+)
 from cursus.official.errors import to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
@@ -43,16 +50,16 @@ def total_backoff_seconds(max_retries: int, max_backoff_ms: int) -> float:
 
 def call_seconds(timeout_ms: int, max_retries: int, backoff_ms: int) -> float:
     """Return the time limit of a call: its timeout, or its retry delays if they take longer."""
-    limit_ms: float = read_number("timeout_ms", timeout_ms, 5000)
-    with suppress(TypeError):  # the retries and their delay may be unset
-        limit_ms = max(limit_ms, to_number(max_retries) * to_number(backoff_ms))
-    return limit_ms / 1000
+    limit_ms = read_amount("timeout_ms", 5000 if timeout_ms is None else timeout_ms)
+    retries = read_amount("max_retries", max_retries or 0)
+    return Seconds(max(limit_ms, retries * read_amount("backoff_ms", backoff_ms or 0)) / 1000)
 
 
 def require_config(config: object, kind: type) -> None:
-    """Refuse an address or a ``Client`` in the place of a configuration."""
-    if not hasattr(config, "topic") or isinstance(config, Client | sync.Client):
+    """Refuse an address, a ``Client`` or the like in the place of a configuration."""
+    if not isinstance(config, kind):
         raise argument_error("config", config, f"a cursus.{kind.__name__}")
+    read_fields(config, kind)  # the program may have assigned fields since it created the object
 
 
 def connect_arguments(
@@ -62,9 +69,19 @@ def connect_arguments(
     retry_seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
     response_seconds = max(_RESPONSE_SECONDS, getattr(config, "write_timeout_ms", 0) / 1000)
     options = connection_options(config)
-    options["timeout"] = response_seconds + retry_seconds
+    options["timeout"] = Seconds(response_seconds + retry_seconds)
     options["reconnect_timeout"] = max(300.0, retry_seconds)
     return config.brokers, options, retry_seconds
+
+
+def _read_brokers(brokers: Sequence[str] | None) -> Sequence[str]:
+    """Return the addresses to try. An empty value, as from an unset variable, is not localhost."""
+    if brokers is None:
+        return LOCAL
+    addresses = brokers.replace(",", " ").split() if isinstance(brokers, str) else list(brokers)
+    if not addresses or not all(addresses):
+        raise argument_error("brokers", brokers, 'a list of addresses, such as ["localhost:9000"]')
+    return addresses
 
 
 class _Candidates:
@@ -75,15 +92,13 @@ class _Candidates:
     """
 
     def __init__(self, brokers: Sequence[str] | None, options: ClientOptions, seconds: float):
-        if isinstance(brokers, str):
-            brokers = brokers.replace(",", " ").split()
         self.timeout = options.get("timeout", seconds)
         self._options = options
-        self._left = [(address, seconds) for address in brokers or LOCAL]
+        self._left = [(address, seconds) for address in _read_brokers(brokers)]
 
     def get_next(self) -> tuple[str, ClientOptions]:
         address, seconds = self._left[0]
-        return address, {**self._options, "timeout": seconds}
+        return address, {**self._options, "timeout": Seconds(seconds)}
 
     def record_failure(self, error: AuthenticationFailed | ConnectionFailed) -> None:
         """Move on to the next broker, or raise the official form of the error."""

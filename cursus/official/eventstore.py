@@ -6,7 +6,7 @@ It wraps :class:`cursus.client.sync.EventStore`, and converts between text and b
 from typing import Self
 
 from cursus.client import sync
-from cursus.official.async_eventstore import snapshot_of, stream_data
+from cursus.official.async_eventstore import first_version, snapshot_of, stream_data
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import CALL_SECONDS, Connection, official_errors
 from cursus.official.types import (
@@ -78,7 +78,7 @@ class EventStore:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusal_is_connection_error=True):
             return stream_data(
-                self._connect_store().read(aggregate_key_of(key), max(from_version or 1, 1))
+                self._connect_store().read(aggregate_key_of(key), first_version(from_version))
             )
 
     def save_snapshot(self, key: Key, version: int, payload: str) -> None:

@@ -1,9 +1,11 @@
 """List the offsets of a topic, with the API of the official client (``cursus-client``)."""
 
-from cursus.formats.arguments import to_number
+from cursus.client.network.responses import parse_offsets
+from cursus.formats.arguments import read_integer
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import call_seconds, connect_sync, official_errors
 from cursus.official.types import PartitionOffsetRange
+from cursus.wire.frame import Command
 
 __all__ = ["OffsetClient", "PartitionOffsetRange"]
 
@@ -32,13 +34,15 @@ class OffsetClient:
 
     def list_offsets(self, topic: str, partition: int | None = None) -> list[PartitionOffsetRange]:
         """Return the offsets of all partitions, or only of ``partition``."""
+        request: dict[str, str | int] = {"topic": topic}
+        if partition is not None:
+            request["partition"] = read_integer("partition", partition)
         with (
             official_errors(),
             connect_sync(self._brokers, self._options, self._seconds) as client,
         ):
-            offsets = client.offsets(topic)
+            response = client.portal.call(client.inner.ask(Command.LIST_OFFSETS, request))
         return [
             PartitionOffsetRange(item.partition, item.earliest, item.latest, item.leo, item.hwm)
-            for item in offsets
-            if partition is None or item.partition == to_number(partition)
+            for item in parse_offsets(response)
         ]

@@ -13,9 +13,10 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from cursus.client import CursusError, sync
-from cursus.client.arguments import Seconds
+from cursus.client.placement import cursus_client_partitioner
 from cursus.client.sync import ProducerOptions
 from cursus.client.topics import create_if_missing
+from cursus.formats.arguments import Seconds
 from cursus.formats.enum_names import enum_text
 from cursus.official.config import ProducerConfig
 from cursus.official.connecting import (
@@ -28,20 +29,7 @@ from cursus.official.errors import ProducerClosedError, to_official_error, to_se
 from cursus.official.metrics import ClientMetrics
 from cursus.official.types import Key, text_of
 
-_FNV_BASIS: Final = 0x811C9DC5
-_FNV_PRIME: Final = 0x01000193
 _ACKS: Final[dict[str, Literal["0", "1", "all"]]] = {"0": "0", "1": "1", "-1": "all", "all": "all"}
-
-
-def fnv1a32(text: str) -> int:
-    """Return the 32-bit FNV-1a hash.
-
-    The official client uses it to select a partition for a key.
-    """
-    value = _FNV_BASIS
-    for byte in text.encode():
-        value = ((value ^ byte) * _FNV_PRIME) & 0xFFFFFFFF
-    return value
 
 
 class Bookkeeping:
@@ -60,6 +48,7 @@ class Bookkeeping:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
         self._partitions = self._configured_partitions = config.partitions
+        self._partition_of = cursus_client_partitioner(config.partitions)
         #: The limit of unacknowledged records in each partition.
         self.most = config.buffer_size
         self._counts_acks = str(enum_text(config.acks)) != "0"
@@ -79,7 +68,8 @@ class Bookkeeping:
         Raises ``BufferError`` if the queue of the partition is full.
         """
         # This runs for every record, so choose() and enter() are inlined for speed.
-        partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
+        count = self._partitions
+        partition = self._partition_of(key.encode(), count) if key else self._round_robin % count
         if self.waiting[partition] >= self.most:
             limit = self.most
             records = "1 record" if limit == 1 else f"{limit} records"
@@ -92,7 +82,8 @@ class Bookkeeping:
 
     def choose(self, key: str) -> int:
         """Return the partition for the next record."""
-        partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
+        count = self._partitions
+        partition = self._partition_of(key.encode(), count) if key else self._round_robin % count
         if not key:
             self._round_robin += 1
         return partition
@@ -125,15 +116,13 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
         raise ValueError(f"acks {config.acks!r} is none of '0', '1', '-1'")
     if config.idempotent and acks != "all":
         raise ValueError("an idempotent producer needs acks=Acks.ALL")
-    if config.partitions < 1:
-        raise ValueError(f"a topic cannot have {config.partitions} partitions")
+    retry_seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
     return ProducerOptions(
         acks=acks,
         idempotent=config.idempotent,
         linger=Seconds(config.linger_ms / 1000),
         batch_records=config.batch_size,
-        timeout=config.write_timeout_ms / 1000
-        + total_backoff_seconds(config.max_retries, config.max_backoff_ms),
+        timeout=Seconds(config.write_timeout_ms / 1000 + retry_seconds),
     )
 
 
@@ -210,6 +199,9 @@ class Producer:
         except CursusError as error:
             self._bookkeeping.withdraw(partition)
             raise to_send_error(error) from error
+        except Exception:
+            self._bookkeeping.withdraw(partition)
+            raise
         return sequence
 
     def flush(self) -> None:

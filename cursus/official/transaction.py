@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from cursus.client import Fenced, TransactionAborted, Unavailable, sync
+from cursus.formats.arguments import read_integer
 from cursus.official.config import ConnectionConfig, connection_options
 from cursus.official.connecting import Connection, call_seconds, official_errors
 from cursus.official.errors import (
@@ -132,8 +133,9 @@ class TransactionalProducer:
         self, topic: str, message: str, *, partition: int | None = -1, key: Key | None = ""
     ) -> None:
         """Add a record to the transaction. After a refusal, the transaction cannot commit."""
+        number = -1 if partition is None else read_integer("partition", partition)
+        explicit_partition = None if number < 0 else number
         with self._convert_errors_and_track_epoch():
-            explicit_partition = None if partition is None or partition < 0 else partition
             self._require_transaction().send(
                 topic, text_of(message), key=text_of(key), partition=explicit_partition
             )
@@ -167,7 +169,8 @@ class TransactionalProducer:
     def status(self) -> TransactionStatus:
         """Return the state of the last transaction."""
         with official_errors():
-            status = self._connection.ensure_connected().transaction_status(self.transactional_id)
+            client = self._connection.ensure_connected()
+            status = client.transaction_status(text_of(self.transactional_id))
         return TransactionStatus(
             status.transactional_id, status.state, status.messages, status.offsets
         )

@@ -32,7 +32,6 @@ from cursus import (
     TruncateTopicOptions,
     ValidationError,
 )
-from cursus.official.producer import fnv1a32
 
 CONNECTION = (
     "compression_type='none', tls_cert_path=None, tls_key_path=None, principal=None, "
@@ -194,10 +193,6 @@ def test_importing_the_package_loads_nothing_else() -> None:
 )
 def test_the_module_paths_of_the_official_client_have_its_classes(module, name):
     assert getattr(import_module(f"cursus.{module}"), name) is getattr(cursus, name)
-
-
-def test_the_partition_of_a_key() -> None:
-    assert fnv1a32("order-123") == 0xA508CF1A
 
 
 def test_a_broker_error_says_when_a_request_may_be_repeated() -> None:

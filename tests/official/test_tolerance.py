@@ -166,7 +166,8 @@ def test_a_block_ends_with_the_close_of_a_subclass(broker):
 
         return Noting
 
-    sending, reading = ProducerConfig("t", [broker.address]), ConsumerConfig("t", [broker.address])
+    sending = ProducerConfig("t", [broker.address])
+    reading = ConsumerConfig("t", [broker.address], "g")
     store = broker.address, "t", "p"
 
     async def use():

@@ -23,13 +23,12 @@ from typing import Any, Final, Literal, Self, cast
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
-from cursus.client.arguments import Seconds
 from cursus.client.consumer.options import OFFSET_ZERO, Start
 from cursus.client.contexts import Closer
 from cursus.client.sync import ConsumerOptions
-from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.arguments import Seconds
 from cursus.formats.enum_names import enum_text
-from cursus.official.config import ConsumerConfig
+from cursus.official.config import ConsumerConfig, require_group
 from cursus.official.connecting import (
     connect,
     connect_arguments,
@@ -37,7 +36,7 @@ from cursus.official.connecting import (
     require_same_loop,
 )
 from cursus.official.errors import ConnectionError, ProtocolError, to_official_error
-from cursus.official.types import Message, TransactionalOffsetMetadata, message_of, text_of
+from cursus.official.types import Message, TransactionalOffsetMetadata, message_of
 
 CLOSING_ADVICE: Final = (
     "To commit them, call close() in the task or thread that reads, and not inside gather()"
@@ -55,11 +54,12 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
     isolation = str(enum_text(config.isolation_level) or "read_uncommitted")
     if isolation not in {"read_committed", "read_uncommitted"}:
         raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
+    interval = config.auto_commit_interval_s  # its name has the unit, so 5000 is not milliseconds
     options = ConsumerOptions(
-        group=text_of(config.group_id or DEFAULT_GROUP),
+        group=require_group(config),
         start=cast(Start, OFFSET_ZERO),
         committed_only=isolation == "read_committed",
-        commit=config.auto_commit_interval_s,
+        commit=None if interval is None else Seconds(interval),
         heartbeat=Seconds(config.heartbeat_interval_ms / 1000),
     )
     options["reset"] = cast(Literal["earliest", "latest", "error"], reset)

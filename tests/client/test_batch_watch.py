@@ -1,11 +1,14 @@
-"""Transactions that do not match their batches get a warning, and its advice balances the books."""
+"""A transaction that does not match its batch is refused, and the advice balances the books.
+
+A mistake that shows only after the offsets are committed gets a warning instead.
+"""
 
 import asyncio
 import time
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -16,10 +19,11 @@ from cursus.testing import Broker
 
 DEPOSITS = [(b"ann", 1), (b"bob", 10), (b"ann", 100), (b"bob", 1000)]
 BALANCES = {b"ann": 101, b"bob": 1010}
-RETRIED = "drop the batch and read from the consumer again"
+RETRIED = "read from the consumer again"
+UNFINISHED = "the whole loop inside one transaction"
 SPLIT = "Use one transaction for each batch"
 SKIP = "catch the record's error inside"
-SHARED = "is still open"
+SHARED = "its own consumer"
 
 
 @pytest.fixture(scope="module")
@@ -71,27 +75,164 @@ def bank(client, caplog):
     return Bank(client, caplog)
 
 
-@pytest.mark.parametrize("follows_advice", [False, True])
-def test_a_retry_after_an_abort(bank, follows_advice):
+@contextmanager
+def refused(advice):
+    with pytest.raises(aio.InvalidRequest, match=advice) as caught:
+        yield
+    assert caught.value.code == "batch_mismatch"
+
+
+def test_a_retry_after_an_abort_is_refused(bank):
     with bank.open() as source:
         batch = source.get_many(max_records=2)
         bank.book(batch, abort=True)
-        if not follows_advice:
-            bank.book(batch, abort=True)
-            bank.book(batch)
+        for _ in range(2):
+            with refused(RETRIED):
+                bank.book(batch)
+        bank.check({})
         bank.finish()
-    bank.check(*([BALANCES] if follows_advice else [{b"ann": 102, b"bob": 1020}, RETRIED]))
+    bank.check(BALANCES)
 
 
-@pytest.mark.parametrize("follows_advice", [False, True])
-def test_a_transaction_for_each_record_and_then_a_crash(bank, follows_advice):
-    with bank.open() as source:
-        batch = [] if follows_advice else source.get_many()
-        for index in range(3):
-            bank.book([source.get() if follows_advice else batch[index]])
+def test_a_transaction_for_each_record_of_a_batch_is_refused(bank):
+    with refused(UNFINISHED), bank.open() as source:
+        for record in source.get_many():
+            bank.book([record])
+    bank.check({})
     with bank.open():
         bank.finish()
-    bank.check(*([BALANCES] if follows_advice else [{b"ann": 101, b"bob": 10}, SPLIT]))
+    bank.check(BALANCES)
+
+
+@pytest.mark.parametrize(
+    "read",
+    [iter, lambda source: (record for _ in DEPOSITS for record in source.get_many(max_records=1))],
+    ids=["loop", "batches of one"],
+)
+def test_a_transaction_for_each_record_that_is_read_singly(bank, read):
+    with bank.open() as source:
+        for record in read(source):
+            bank.book([record])
+    bank.check(BALANCES)
+
+
+def test_zip_must_take_the_batch_first(bank):
+    """Otherwise it stops without asking the batch for more, as a ``break`` does."""
+    with bank.open() as source:
+        batch = source.get_many()
+        with refused(UNFINISHED):
+            bank.book(record for _, record in zip(range(4), batch, strict=False))
+        bank.check({})
+        batch = source.get_many()
+        bank.book(record for record, _ in zip(batch, range(4), strict=False))
+    bank.check(BALANCES)
+
+
+def test_a_search_after_a_complete_loop_is_no_mismatch(bank, client):
+    with bank.open() as source:
+        batch = source.get_many()
+        with client.transaction(bank.name, consumer=source) as transaction:
+            for record in batch:
+                transaction.put(bank.name, record.value, key=record.key)
+            assert any(record.key == b"ann" for record in batch)
+    bank.check(BALANCES)
+
+
+def test_a_zip_with_the_results_of_an_earlier_loop_is_no_mismatch(bank, client):
+    with bank.open() as source:
+        batch = source.get_many()
+        values = [record.value for record in batch]
+        with client.transaction(bank.name, consumer=source) as transaction:
+            for value, record in zip(values, batch, strict=False):
+                transaction.put(bank.name, value, key=record.key)
+    bank.check(BALANCES)
+
+
+def test_a_batch_does_not_come_again_if_its_job_fails_after_the_transaction(bank):
+    def job():
+        bank.book(source.get_many(max_records=2))
+        raise KeyError
+
+    with bank.open() as source, ThreadPoolExecutor(1) as pool:
+        assert isinstance(pool.submit(job).exception(), KeyError)
+        bank.finish()
+    bank.check(BALANCES)
+
+
+def run_with_asyncio(bank, program):
+    """Await ``program(source, transact)``, where ``transact()`` creates a transaction."""
+
+    async def main():
+        async with (
+            aio.Client(str(bank.client.inner.address)) as own,
+            aio.Consumer(own, "deposits", group=bank.name, commit=None) as source,
+        ):
+            await program(source, lambda name=bank.name: own.transaction(name, consumer=source))
+
+    run(main())
+
+
+async def transaction_for_each_record(source, transact):
+    for record in await source.get_many():
+        async with transact() as transaction:
+            await transaction.put(source.group, record.value, key=record.key)
+
+
+async def retry_after_an_abort(source, transact):
+    batch = await source.get_many()
+    for is_retry in (False, True):
+        async with transact() as transaction:
+            for record in batch:
+                await transaction.put(source.group, record.value, key=record.key)
+            if not is_retry:
+                await transaction.abort()
+
+
+async def overlapping_transactions(source, transact):
+    async with transact("first"):
+        await source.get()
+        async with transact("second") as transaction:
+            record = await source.get()
+            await transaction.put(source.group, record.value, key=record.key)
+
+
+async def cancellation_in_the_loop(source, transact):
+    batch = await source.get_many()
+    async with transact() as transaction, asyncio.TaskGroup() as group:
+        for record in batch:
+            await transaction.put(source.group, record.value, key=record.key)
+            group.cancel()
+            await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [
+        (transaction_for_each_record, UNFINISHED),
+        (retry_after_an_abort, RETRIED),
+        (overlapping_transactions, SHARED),
+        (cancellation_in_the_loop, UNFINISHED),
+    ],
+)
+def test_the_asyncio_client_refuses_a_mismatch_and_stores_nothing(bank, program, advice):
+    with refused(advice):
+        run_with_asyncio(bank, program)
+    bank.check({})
+    with bank.open():
+        bank.finish()
+    bank.check(BALANCES)
+
+
+@pytest.mark.parametrize("copy", [list, lambda batch: batch[:]], ids=["list", "slice"])
+@pytest.mark.parametrize(("booked", "balances"), [(3, {b"ann": 101, b"bob": 10}), (4, BALANCES)])
+def test_a_transaction_for_each_record_of_a_copy_only_gets_a_warning(bank, copy, booked, balances):
+    """The first one has committed all offsets, so an error would lose the rest, as a crash does."""
+    with bank.open() as source:
+        for record in copy(source.get_many())[:booked]:
+            bank.book([record])
+    with bank.open():
+        bank.finish()
+    bank.check(balances, SPLIT)
 
 
 def test_an_abort_of_the_second_transaction_of_a_batch(bank):
@@ -124,16 +265,20 @@ def test_an_empty_transaction_after_an_abort_and_then_its_advice(bank):
 
 
 @pytest.mark.parametrize("same_id", [False, True])
-def test_threads_whose_transactions_overlap_get_one_warning(bank, client, same_id):
+def test_overlapping_transactions_of_two_threads_are_both_refused(bank, client, same_id):
     other_id = bank.name if same_id else f"{bank.name}-2"
     with bank.open() as source, ThreadPoolExecutor(1) as other_thread:
-        for _ in range(2):
-            source.get()
-            with client.transaction(other_id, consumer=source) as transaction:
-                other_thread.submit(lambda: bank.book([source.get()])).result()
-                with suppress(aio.Fenced):
-                    transaction.abort()
-    bank.check({b"bob": 1010}, SHARED)
+        source.get()
+        first = client.transaction(other_id, consumer=source)
+        first.begin()
+        first.put(bank.name, "1", key="ann")
+        with refused(SHARED):
+            other_thread.submit(lambda: bank.book([source.get()])).result()
+        with refused(SHARED):
+            first.commit()  # which would also commit the record of the other thread
+        bank.check({})
+        bank.finish()
+    bank.check(BALANCES)
 
 
 def test_overlaps_with_a_consumer_each_or_with_none_get_no_warning(bank, client):
@@ -155,8 +300,8 @@ def test_a_transaction_that_is_over_does_not_overlap(bank, client):
             aio.Client(proxy.address) as own,
             aio.Consumer(own, "deposits", group=bank.name, commit=None) as source,
         ):
-            async with own.transaction(bank.name, consumer=source) as transaction:
-                await transaction.send_offsets(*await source.progress())
+            async with own.transaction(bank.name, consumer=source):
+                pass
             unclosed = own.transaction(bank.name, consumer=source)
             await unclosed.begin()
             proxy.stalled = True
@@ -179,8 +324,7 @@ def test_the_fencing_error_names_concurrent_tasks(bank, client):
         first.abort()
 
 
-@pytest.mark.parametrize("mistake", [RETRIED, SKIP])
-def test_the_offset_of_a_trailing_marker_hides_nothing(bank, client, mistake):
+def test_the_offset_of_a_trailing_marker_hides_nothing(bank, client):
     topic = f"{bank.name}-in"
     client.create_topic(topic, 2)
     with client.transaction("input") as transaction:
@@ -192,9 +336,11 @@ def test_the_offset_of_a_trailing_marker_hides_nothing(bank, client, mistake):
         bank.book(batch := source.get_many(), abort=True)
         while source.inner.status()[1].position < 2:
             time.sleep(0.01)
-        source.commit() if mistake == SKIP else bank.book(batch)
+        with refused(RETRIED):
+            bank.book(batch)
+        source.commit()
     assert [client.committed(bank.name, topic, partition) for partition in (0, 1)] == [0, 2]
-    bank.check({} if mistake == SKIP else {b"ann": 1}, mistake)
+    bank.check({}, SKIP)
 
 
 def test_reports_idle_polls_and_empty_transactions_get_no_warning(bank):
@@ -226,11 +372,7 @@ def test_skips_that_work_get_no_warning(bank):
     bank.check({b"ann": 100, b"bob": 1000})
 
 
-def test_asyncio_and_subclasses_get_the_warnings_but_a_timer_does_not(bank):
-    class Source(aio.Consumer):
-        async def progress(self):
-            return await super().progress()
-
+def test_asyncio_gets_the_warnings_but_a_timer_does_not(bank):
     async def book(source, *values):
         async with source.client.transaction(bank.name, consumer=source) as transaction:
             for value in values:
@@ -238,24 +380,23 @@ def test_asyncio_and_subclasses_get_the_warnings_but_a_timer_does_not(bank):
 
     async def main():
         async with aio.Client(str(bank.client.inner.address)) as own:
-            async with Source(own, "deposits", group=f"{bank.name}-t", commit=None) as source:
+            async with aio.Consumer(own, "deposits", group=f"{bank.name}-t", commit=None) as source:
                 await source.get_many()
                 reader = asyncio.ensure_future(source.get_many())
                 await book(source, "1")
                 await book(source, "1")
             await reader
-            async with Source(own, "deposits", group=bank.name, commit=None) as source:
+            async with aio.Consumer(own, "deposits", group=bank.name, commit=None) as source:
                 await source.get_many()
                 with suppress(TypeError):
                     await book(source, "1", None)
                 await source.commit()
-                await book(source, "1")
                 await source.get_many()
                 await book(source)
                 await book(source, "1")
 
     run(main())
-    bank.check({b"ann": 4}, SKIP, RETRIED, SPLIT)
+    bank.check({b"ann": 3}, SKIP, SPLIT)
 
 
 def test_a_transaction_that_has_not_begun_names_begin(client):

@@ -1,24 +1,21 @@
 """Programs that read one record under gevent. The arguments are an address and their names.
 
-Each uses its name as its group. The output has the number of warnings of each.
+Each uses its name as its group.
 """
 
 from gevent import monkey
 
 monkey.patch_all()
 
-import json  # noqa: E402
-import logging  # noqa: E402
 import signal  # noqa: E402
 import sys  # noqa: E402
 from concurrent.futures import ThreadPoolExecutor  # noqa: E402
 from contextlib import suppress  # noqa: E402
-from logging.handlers import BufferingHandler  # noqa: E402
 
 import gevent  # noqa: E402
 from gevent.event import Event  # noqa: E402
 
-from cursus.client import sync  # noqa: E402
+from cursus.client import InvalidRequest, sync  # noqa: E402
 
 
 def in_the_main_greenlet(consumer):
@@ -77,23 +74,22 @@ def a_signal_handler_interrupts_a_greenlet(consumer):
     gevent.spawn(a_signal_handler_closes, consumer).get()
 
 
-def a_result_of_a_pool_is_used(consumer):
+def a_job_of_a_pool_loops_over_its_batch(consumer):
     with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(consumer.get).result().value == b"a"
+        pool.submit(lambda: [record.offset for record in consumer.get_many(max_records=1)])
     consumer.close()
 
 
 def main(address, *names):
-    warnings = {}
     for name in names:
-        logging.getLogger("cursus").addHandler(handler := BufferingHandler(100))
-        with sync.Client(address) as client:
-            consumer = sync.Consumer(client, "t", group=name)
-            consumer.start()
-            globals()[name](consumer)
-        gevent.idle()
-        warnings[name] = sum("commit()" in record.getMessage() for record in handler.buffer)
-    print(json.dumps(warnings))
+        try:
+            with sync.Client(address) as client:
+                consumer = sync.Consumer(client, "t", group=name)
+                consumer.start()
+                globals()[name](consumer)
+        except InvalidRequest as error:
+            if error.code != "no_progress":
+                raise
 
 
 main(*sys.argv[1:])

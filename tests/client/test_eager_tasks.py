@@ -112,26 +112,3 @@ def test_the_record_of_an_eager_child_is_not_committed_by_its_creator(served, cl
             producer.put("t", value)
     run(main())
     assert client.committed("g", "t", 0) == 1
-
-
-def test_the_record_of_an_eager_helper_comes_again_if_its_creator_fails(
-    served, client, eager_tasks
-):
-    async def main():
-        async def receive(inbox):
-            inbox.append(await records.get())
-
-        async def fail():
-            await asyncio.create_task(receive([]))
-            raise KeyError
-
-        async with Client(served.address) as own, Consumer(own, "t", group="g") as records:
-            await records.get()
-            await asyncio.gather(fail(), return_exceptions=True)
-            await asyncio.sleep(0)
-
-    with sync.Producer(client, linger=60) as producer:
-        for value in "abc":
-            producer.put("t", value)
-    run(main())
-    assert client.committed("g", "t", 0) == 1

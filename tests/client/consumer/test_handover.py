@@ -93,6 +93,8 @@ async def test_a_partition_moves_after_the_current_batch(group, caplog):
 
 @pytest.mark.parametrize("detour", ["task", "gather", "wait"])
 def test_the_manual_commit_of_the_current_batch_succeeds(runner, detour):
+    """The task that has read the batch has ended, but it has only passed the batch on."""
+
     async def main():
         async with Group(runner) as group:
             owner = await group.join(commit=None)
@@ -177,7 +179,7 @@ def test_a_read_to_the_end_waits_for_all_its_partitions(runner, caplog):
 
 
 @pytest.mark.parametrize("commit", [5, None])
-@pytest.mark.parametrize("detour", [None, "wait_for", "gather"])
+@pytest.mark.parametrize("detour", [None, "wait_for"])
 def test_members_of_one_task_do_not_wait_for_each_other(runner, commit, detour):
     async def call(work):
         return await (runner.call_indirectly(detour, work) if detour else work())
@@ -197,6 +199,17 @@ def test_members_of_one_task_do_not_wait_for_each_other(runner, commit, detour):
             assert await group.client.committed("g", "t", 0) == (1 if commit else 0)
 
     runner.run(main())
+
+
+@in_group
+async def test_members_of_one_task_that_read_through_gather_wait_for_the_timeout(group, caplog):
+    owner = await group.join(handover_timeout=4)
+    await asyncio.gather(owner.get())
+    await asyncio.gather(owner.get())
+    began = group.runner.loop.time()
+    async with group.make_member() as newcomer:
+        assert (await newcomer.get()).offset == 1
+    assert round(group.runner.loop.time() - began) == 4
 
 
 @pytest.mark.parametrize("commit", [5, None])
@@ -464,7 +477,7 @@ async def test_an_open_transaction_fails_if_a_visitor_has_committed_its_record(g
             await visitor.commit()
 
     await group.runner.close_from_elsewhere(visit)
-    member.rejoin()
+    member._group_assignment.membership.rejoin()
     await asyncio.sleep(0.1)
     assert (await member.get()).offset == 5
     with pytest.raises(TransactionAborted) as aborted:

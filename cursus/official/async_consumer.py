@@ -151,16 +151,16 @@ class AsyncConsumer:
         except CursusError as error:
             raise to_official_error(error) from error
         finally:
-            holders = consumer._cursor.holders
+            holders = consumer._core.cursor.holders
             if holders is not None and (closer.context in holders or not holders.list_running()):
-                consumer._closing_rule.give_up(CLOSING_ADVICE)
+                consumer._core.closing_rule.give_up(CLOSING_ADVICE)
             await self._disconnect()
 
     async def _disconnect(self) -> None:
         """Close the client, unless the reader may still need it to commit its last record."""
         assert self._consumer is not None
         assert self._client is not None
-        if self._consumer._cursor.has_unprocessed:
+        if self._consumer._core.cursor.has_unprocessed:
             # A closed client refuses requests. If we close only its socket, it reconnects when the
             # reader commits, and leaves nothing open if the reader never does.
             request_connection = self._client.shared
@@ -214,6 +214,6 @@ class AsyncConsumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._consumer is not None and self._consumer._affinity.check_close():
-            self._consumer._closing_rule.apply(Closer.of_block(error), is_final=False)
+        if self._consumer is not None and self._consumer._core.affinity.check_close():
+            self._consumer._core.closing_rule.apply(Closer.of_block(error), is_final=False)
         await self.close()

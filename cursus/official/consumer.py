@@ -130,11 +130,11 @@ class Consumer:
         """Close the client, unless a loop still needs it to commit its current record."""
         assert self._consumer is not None
         assert self._client is not None
-        is_client_needed = self._active_loops and self._consumer._cursor.has_unprocessed
+        is_client_needed = self._active_loops and self._consumer._core.cursor.has_unprocessed
         # The garbage collector may finalize ``__iter__`` in the client's background thread. A close
         # waits for that thread, so it cannot be called there.
         if not (is_client_needed or self._client.portal.is_current):
-            self._consumer.inner._closing_rule.give_up(CLOSING_ADVICE)
+            self._consumer._core.closing_rule.give_up(CLOSING_ADVICE)
             self._client.close()
 
     def __enter__(self) -> Self:
@@ -147,5 +147,5 @@ class Consumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
-            self._consumer.inner._closing_rule.apply(Closer.of_block(error), is_final=False)
+            self._consumer._core.closing_rule.apply(Closer.of_block(error), is_final=False)
         self.close()

@@ -220,7 +220,9 @@ def test_a_page_that_is_finished_after_its_turn_frees_its_slot(runner, monkeypat
                 await producer.send("t", "x", partition=0)
                 await asyncio.sleep(5)
                 assert (await consumer.get()).partition == 0
-                next(consumer._partitions.states[1].undelivered)  # as a thread that was held up
+                next(
+                    consumer._core.partitions.states[1].undelivered
+                )  # as a thread that was held up
                 assert (await consumer.get(timeout=30)).partition == 2
 
     runner.run(main())

@@ -38,7 +38,7 @@ async def pause_between_polls(client, consumer):
     """A consumer sends no further request while it has two unread pages."""
     for fetched in (1, 2):
         await fill(client, 1, "old")
-        await until(lambda: consumer._partitions.states[0].fetch_offset == fetched)  # noqa: B023
+        await until(lambda: consumer._core.partitions.states[0].fetch_offset == fetched)  # noqa: B023
 
 
 async def values_before_error(consumer):
@@ -114,7 +114,7 @@ def test_a_consumer_that_has_read_nothing_notices_a_new_log_too(broker):
         async with behind_proxy(broker) as (client, proxy, other):
             await fill(other, 3, "old")
             async with Consumer(client, "t", start="latest") as consumer:
-                await until(lambda: consumer._partitions.states[0].identity.last_fingerprint)
+                await until(lambda: consumer._core.partitions.states[0].identity.last_fingerprint)
                 proxy.stalled = True
                 proxy.cut_all()
                 await replace(other, "create again")
@@ -146,7 +146,7 @@ def test_reading_until_the_end_does_not_end_quietly_in_an_empty_new_log(broker):
         async with connected(broker) as client:
             await fill(client, 4, "x" * 700_000)  # one record in each page
             async with Consumer(client, "t", until="end") as consumer:
-                await until(lambda: consumer._partitions.states[0].fetch_offset == 2)
+                await until(lambda: consumer._core.partitions.states[0].fetch_offset == 2)
                 await replace(client, "truncate")
                 assert len(await values_before_error(consumer)) <= 2
 
@@ -255,7 +255,7 @@ def test_a_poll_that_waits_during_the_removal_raises_the_same_error(served, how,
         async with connected(served, tls=served.tls) as client:
             await fill(client, count, "old")
             async with Consumer(client, "t") as consumer:
-                await until(lambda: consumer._partitions.states[0].fetch_offset == count)
+                await until(lambda: consumer._core.partitions.states[0].fetch_offset == count)
                 await asyncio.sleep(0.1)  # usually, the next poll has now reached the broker
                 async with Client(served.address, tls=served.tls) as other:
                     await (replace(other, how) if how == "truncate" else other.delete_topic("t"))

@@ -28,13 +28,13 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
             await client.create_topic("t", 1)
             for which in ("fetch", "heartbeats", "joins", "commits", "partitions"):
                 async with Consumer(client, "t", group="g") as consumer:
-                    assert consumer._group_assignment is not None
+                    assert consumer._core.group_assignment is not None
                     task = {
-                        "fetch": consumer._partitions.fetch_tasks[0],
-                        "heartbeats": consumer._group_assignment.membership._tasks[0],
-                        "joins": consumer._group_assignment.membership._tasks[1],
-                        "commits": consumer._tasks[0],
-                        "partitions": consumer._tasks[1],
+                        "fetch": consumer._core.partitions.fetch_tasks[0],
+                        "heartbeats": consumer._core.group_assignment.membership._tasks[0],
+                        "joins": consumer._core.group_assignment.membership._tasks[1],
+                        "commits": consumer._core._tasks[0],
+                        "partitions": consumer._core._tasks[1],
                     }[which]
                     assert task is not None
                     task.cancel()

@@ -116,7 +116,7 @@ def test_a_retry_notices_a_truncation_and_then_gives_up_its_partitions(brokers):
                     get_after_outage(consumer)
             wait_for(
                 lambda: all(
-                    task.done() for task in consumer.inner._group_assignment.membership._tasks
+                    task.done() for task in consumer.inner._core.group_assignment.membership._tasks
                 )
             )
             assert consumer.close() == {}
@@ -174,7 +174,9 @@ def test_a_second_loop_over_the_official_consumer_continues(brokers):
 def test_an_error_that_has_ended_the_consumer_ends_a_retry_loop(brokers):
     brokers.write([])
     with brokers.serve(), Client(brokers.address) as client, Consumer(client, "t") as consumer:
-        client.portal.loop.call_soon_threadsafe(consumer.inner._partitions.fetch_tasks[0].cancel)
+        client.portal.loop.call_soon_threadsafe(
+            consumer.inner._core.partitions.fetch_tasks[0].cancel
+        )
         with pytest.raises(BrokerFailed):
             consumer.get(60)
         with pytest.raises(CursusError, match="the consumer has ended") as raised:

@@ -142,7 +142,7 @@ def test_each_error_arrives_while_another_partition_is_busy(client, tmp_path, sh
     change(tmp_path, 1, b"value-1-0", b"value-1-X")
     turns = Counter()
     with Consumer(client, "t") as consumer, Producer(client) as producer:
-        busy = consumer.inner._partitions.states[2]
+        busy = consumer.inner._core.partitions.states[2]
         for _ in range(1000):
             producer.send("t", "more", partition=2)
             wait_for(lambda: busy.has_pages)

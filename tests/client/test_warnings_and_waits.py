@@ -54,6 +54,17 @@ def test_workers_that_create_a_group_together_start_at_latest(served, client):
 
 
 @pytest.mark.slow
+def test_a_request_above_the_largest_frame_names_the_limit(client):
+    client.create_topic("films", 1, event_sourcing=True)
+    client.create_topic("reels", 1)
+    message, film = "too large, and was not sent: .* the limit is 64 MiB", bytes(64 * 2**20)
+    with pytest.raises(aio.InvalidRequest, match=message):
+        EventStore(client, "films").append("film", film, version=1)
+    with pytest.raises(aio.InvalidRequest, match=message), client.transaction("cut") as transaction:
+        transaction.send("reels", film)
+
+
+@pytest.mark.slow
 def test_low_disk_space_is_unavailable(tmp_path):
     with Broker(tmp_path) as broker, Client(broker.address) as client:
         client.create_topic("out", 1)

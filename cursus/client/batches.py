@@ -267,6 +267,9 @@ class FetchedPage:
 
     def __init__(self, data: bytes, topic: str) -> None:
         head, count, position = decode_head(data)
+        self.size = len(data)
+        #: The number of records, including control markers.
+        self.count = count
         self._make_records: Callable[[], list[Record]]
         self.first_offset: int | None = None
         #: The offset of the first record that is not a control marker.

@@ -45,6 +45,19 @@ class LogIdentity:
     commit_at_recovery: int | None = None
 
 
+@dataclass(slots=True)
+class ReadPass:
+    """The read up to the current stop offset; see :mod:`cursus.client.consumer.read_end`."""
+
+    #: The number of offsets from its start to the stop offset.
+    length: int
+    is_first: bool = True
+    #: Has a fetch found offsets missing?
+    has_gap: bool = False
+    #: How many passes so far have been at least as long as the one before them.
+    setbacks: int = 0
+
+
 class PartitionState:
     """The progress in one partition. The docstring of the module explains the offsets."""
 
@@ -59,6 +72,7 @@ class PartitionState:
         #: move with markers or with the commits of other members.
         self._settled = position
         self.stop_offset = stop_offset
+        self.read_pass = ReadPass(length=0 if stop_offset is None else stop_offset - position)
         self.at_end = stop_offset is not None and position >= stop_offset
         self.last_response_time = 0.0
         #: When the consumer learned that the partition is no longer assigned to it.
@@ -85,7 +99,9 @@ class PartitionState:
 
     def restart(self) -> PartitionState:
         """Return a state that begins at the committed offset, and knows the same about the log."""
-        return PartitionState(self.partition, self.committed, self.stop_offset, self.identity)
+        state = PartitionState(self.partition, self.committed, self.stop_offset, self.identity)
+        state.read_pass.has_gap = self.read_pass.has_gap
+        return state
 
     @property
     def stored_commit(self) -> int:

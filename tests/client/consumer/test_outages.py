@@ -2,6 +2,8 @@
 
 import asyncio
 import socket
+import ssl
+from contextlib import ExitStack
 
 import pytest
 from cursus.consumer import Consumer as OfficialConsumer
@@ -124,6 +126,47 @@ def test_a_retry_notices_a_truncation_and_then_gives_up_its_partitions(brokers):
         client.close()
 
 
+def test_buffered_frames_of_a_stream_do_not_end_an_outage(brokers, caplog):
+    async def main():
+        async with asyncio_client.Client(brokers.address) as client:
+            await client.create_topic("t", 2)
+            async with asyncio_client.Consumer(client, "t", push=True) as consumer:
+                async with asyncio_client.Producer(client) as producer:
+                    for number in range(20):  # each record arrives in a frame of its own
+                        await producer.send("t", str(number), partition=0)
+                await asyncio.to_thread(stop_broker)
+                for _ in range(15):
+                    await consumer.get(60)
+                    client.backoff.next_delay_after(OSError("another call fails meanwhile"))
+
+    with ExitStack() as stack:
+        stack.enter_context(brokers.serve())
+        stop_broker = stack.close
+        run(main())
+    assert len([text for text in caplog.messages if "trying again" in text]) == 1
+
+
+@pytest.mark.parametrize("error", [ssl.SSLCertVerificationError(), socket.gaierror()])
+def test_a_read_waits_for_a_certificate_or_a_host_name_to_be_mended(brokers, error):
+    brokers.write(["first"])
+    failures = []
+
+    async def dial_or_fail(*arguments):
+        if failures:
+            raise failures.pop()
+        await dial(*arguments)
+
+    async def main():
+        async with asyncio_client.Client(brokers.address, dial=dial_or_fail) as client:
+            failures.append(error)  # for the connection of the partition
+            async with asyncio_client.Consumer(client, "t") as consumer:
+                assert (await consumer.get(60)).value == b"first"
+        assert failures == []
+
+    with brokers.serve():
+        run(main())
+
+
 @pytest.mark.slow
 def test_a_member_outlasts_a_host_name_that_is_gone(brokers):
     is_gone = False
@@ -135,7 +178,7 @@ def test_a_member_outlasts_a_host_name_that_is_gone(brokers):
 
     async def main():
         nonlocal is_gone
-        client = asyncio_client.Client(brokers.address, dial=dial_unless_gone)
+        client = asyncio_client.Client(brokers.address, reconnect_timeout=0, dial=dial_unless_gone)
         consumer = asyncio_client.Consumer(client, "t", group="mail", heartbeat=0.01)
         with brokers.serve():
             await consumer.start()

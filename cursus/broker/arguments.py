@@ -87,7 +87,7 @@ def _convert(key: str, given: Any) -> Any:
         return read_flag(key, given)
     if key == "log_cleanup_policy":
         with _as_argument_error(key):
-            return parse_cleanup_policy(_read_text(key, given) or SETTINGS[key].default)
+            return parse_cleanup_policy(read_text(key, given) or SETTINGS[key].default)
     if key in _DELETING_LIMITS and isinstance(given, str) and to_number(given) != -1:
         raise argument_error(key, given, "an int", "it deletes data, so convert it yourself")
     if key == "channel_buffer_size":
@@ -143,9 +143,9 @@ def _read_topic_setting(key: str, given: Any) -> Any:
         # A mapping such as {"alice": False} would admit all of its keys.
         if isinstance(given, str | bytes | Mapping) or not hasattr(given, "__iter__"):
             raise argument_error(key, given, 'a list of principals, such as ["alice"]')
-        return tuple(_read_text(f"a principal in {key}", enum_text(item)) for item in given)
+        return tuple(read_text(f"a principal in {key}", item) for item in given)
     if key in {"cleanup_policy", "partitioner", "auth_policy"}:
-        return _read_text(key, given)
+        return read_text(key, given)
     if given is None and key == "min_in_sync_replicas":
         return None
     return read_integer(key, given)
@@ -161,7 +161,8 @@ def read_offsets(offsets: Any) -> dict[int, int]:
     }
 
 
-def _read_text(key: str, given: Any) -> str:
+def read_text(name: str, given: Any) -> str:
+    """Return a name or a word as a plain string. It can be a member of a string enum."""
     if not isinstance(given, str):
-        raise argument_error(key, given, "a string")
-    return given
+        raise argument_error(name, given, "a string")
+    return enum_text(given)

@@ -27,6 +27,7 @@ from collections.abc import Callable, Coroutine, ItemsView, Iterator, Mapping, S
 from types import MappingProxyType
 from typing import Any, Self
 
+from cursus.broker.arguments import read_text
 from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import PartitionAggregates
 from cursus.broker.partition.event_versions import EventBatch
@@ -268,7 +269,7 @@ class BlockingStorage:
     @read_only
     def group_epoch(self, group: str) -> int:
         """Return the highest epoch that any group with this name has had, or 0."""
-        return self.inner.groups.epoch(enum_text(group))
+        return self.inner.groups.epoch(read_text("group", group))
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:

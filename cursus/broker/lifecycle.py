@@ -35,14 +35,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from cursus.broker.arguments import read_topic_settings
+from cursus.broker.arguments import read_text, read_topic_settings
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.group_steps import GroupSteps
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.catalogue.findings import FormatError
 from cursus.formats.arguments import read_flag, read_integer
-from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.metadata.topic_changes import (
     Intent,
@@ -115,7 +114,7 @@ class Lifecycle:
         ``stored`` says that the settings were saved from a topic, so that its policy and its access
         lists stay as they are.
         """
-        name = enum_text(name)
+        name = read_text("name", name)
         fields = read_topic_settings("given", given)
         return await self._steps.run(partial(self._define, name, fields, intent, stored))
 
@@ -172,7 +171,7 @@ class Lifecycle:
         bring back the topic, and it would still need its groups. Call this again to continue an
         incomplete deletion.
         """
-        return await self._steps.run(partial(self._delete, enum_text(name)))
+        return await self._steps.run(partial(self._delete, read_text("name", name)))
 
     def is_partly_deleted(self, name: str) -> bool:
         """Does the directory or a group of a deleted topic still exist?"""
@@ -214,7 +213,7 @@ class Lifecycle:
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
         revision = read_integer("expected_revision", expected_revision)
-        return await self._steps.run(partial(self._truncate, enum_text(name), revision))
+        return await self._steps.run(partial(self._truncate, read_text("name", name), revision))
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.truncating_topics:
@@ -315,7 +314,7 @@ class Lifecycle:
         Without ``partition_count``, the topic must exist after all earlier steps, and the group
         gets all of its partitions. With ``at_latest``, a new group begins at their ends.
         """
-        group, topic = enum_text(group), enum_text(topic)
+        group, topic = read_text("group", group), read_text("topic", topic)
         at_latest = read_flag("at_latest", at_latest)
         return await self._steps.run(
             partial(self.group_steps.register, group, topic, partition_count, at_latest)
@@ -332,5 +331,5 @@ class Lifecycle:
         group.
         """
         return await self._steps.run(
-            partial(self.group_steps.delete, enum_text(group), active_members)
+            partial(self.group_steps.delete, read_text("group", group), active_members)
         )

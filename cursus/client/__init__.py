@@ -45,10 +45,12 @@ from cursus.client.placement import cursus_client_partitioner
 from cursus.client.producer.producer import Producer
 from cursus.client.producer.sender import Delivery, Receipt
 from cursus.client.transaction import Transaction
+from cursus.formats.arguments import ArgumentError
 
 __all__ = [
     "AggregateSnapshot",
     "Appended",
+    "ArgumentError",
     "Assignment",
     "AuthenticationFailed",
     "BrokerFailed",

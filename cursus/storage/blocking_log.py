@@ -27,7 +27,7 @@ from cursus.storage.disk.locks import TakeLock, lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import WriteRefusedError
 from cursus.storage.log.compaction import CompactionResult, compact_copies
-from cursus.storage.log.partition_log import LogContext, PartitionLog
+from cursus.storage.log.partition_log import LogContext, PartitionLog, read_limit
 from cursus.storage.log.retention import RetentionResult
 from cursus.storage.log_settings import LogSettings
 
@@ -183,7 +183,7 @@ class BlockingLog:
 
         The default is the whole log. Records are read in pages of 1 MiB.
         """
-        limit = self.hwm if end is None else min(read_number("end", end), self.hwm)
+        limit = self.hwm if end is None else min(read_limit("end", end), self.hwm)
         next_offset = self.log_start if offset is None else read_number("offset", offset)
         while next_offset < limit:
             page = self.read(next_offset, end=limit)

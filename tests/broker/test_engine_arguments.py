@@ -197,6 +197,26 @@ def test_a_log_refuses_an_unclear_offset(storage, method, name, value):
     assert (log.log_start, log.leo) == (0, 3)
 
 
+@pytest.mark.parametrize("name", ["max_records", "max_bytes", "end"])
+def test_a_negative_limit_does_not_read_nothing(storage, name):
+    with pytest.raises(ArgumentError, match=f"{name} must be 0 or more"):
+        storage.partition("t", 0).read(0, **{name: -1})
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "name"),
+    [
+        ("create_topic", (b"new", {}), "name"),
+        ("register_group", ("new", ["t"], 1), "topic"),
+        ("delete_group", (b"g",), "group"),
+        ("group_epoch", (b"g",), "group"),
+    ],
+)
+def test_a_name_is_a_string(storage, method, arguments, name):
+    with pytest.raises(ArgumentError, match=f"{name} must be a string"):
+        getattr(storage, method)(*arguments)
+
+
 def test_an_aggregate_does_not_seem_empty_under_a_text_key(storage):
     storage.create_topic("accounts", {"partitions": 1, "event_sourcing": True})
     opened = Record(key=b"alice", event_type=b"Opened", aggregate_version=1, payload=b"500")

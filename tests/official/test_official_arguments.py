@@ -100,6 +100,30 @@ def test_a_missing_partition_is_not_an_empty_list(address):
         client.list_offsets("t", 2)
 
 
+@pytest.mark.parametrize("kind", [cursus.Consumer, cursus.AsyncConsumer])
+@pytest.mark.parametrize("group_id", [None, "", 0])
+def test_a_consumer_needs_a_group_id(address, kind, group_id):
+    with pytest.raises(ArgumentError, match='pass group_id="default-group" to keep the offsets'):
+        kind(ConsumerConfig("t", [address], group_id))
+
+
+def test_a_long_commit_interval_is_in_seconds(address):
+    with cursus.Producer(ProducerConfig("t", [address])) as producer:
+        producer.send("a")
+    config = ConsumerConfig("t", [address], "slow", auto_commit_interval_s=5000)
+    with cursus.Consumer(config) as consumer:
+        assert next(iter(consumer)).payload == "a"
+
+
+def test_a_refused_payload_takes_no_place_in_the_queue(address):
+    config = ProducerConfig("t", [address], partitions=1, buffer_size=1)
+    with cursus.Producer(config) as producer:
+        with pytest.raises(ArgumentError, match="not dict"):
+            producer.send({"cents": 5})
+        producer.send("a")
+    assert producer.unique_ack_count == 1
+
+
 def test_a_transaction_converts_its_id_and_partition(address):
     producer = cursus.TransactionalProducer(uuid.UUID(int=1), [address])
     with producer:

@@ -214,7 +214,8 @@ async def _wait_for_records(consumer: Consumer, max_records: int) -> Sequence[Re
     "--until",
     type=click.Choice(["end"]),
     help="Stop at the current end of the log. With --group, read only the partitions "
-    "assigned to this member, and warn about the others.",
+    "assigned to this member, and warn about the others. On a compacted topic, the command can "
+    "also print newer records, so that no key is missing.",
 )
 @click.option(
     "--count", type=click.IntRange(0), metavar="N", help="Stop after this number of records."
@@ -267,7 +268,9 @@ def consume(
           cursus produce --jsonl --broker other:9000
 
     Without --group, the broker stores no offsets for this command. After Ctrl-C, SIGTERM or SIGHUP,
-    the command leaves its group, and with --commit it commits first.
+    the command leaves its group, and with --commit it commits first. A record counts as printed
+    once it is in the pipe, so limit --commit with --count, and not with `head`. If the last commit
+    fails, the exit code is not 0.
 
     On a terminal, the command escapes control characters and shows the first 4,096 bytes of each
     value. A pipe or a file gets the exact bytes.
@@ -309,6 +312,9 @@ def consume(
                 with killable_blocking_call():
                     write_stdout(b"".join(map(format_record, records)))
                 remaining -= len(records)
+            if commit:
+                # A close would only warn of a failure, and after Ctrl-C it counts no last records.
+                await consumer.commit()
             if until and remaining and consumer.held_by_others:
                 others = describe_other_members(group, topic, consumer.held_by_others)
                 print_message(

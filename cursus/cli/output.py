@@ -88,11 +88,15 @@ def print_change(value: Any, as_json: bool, *sentences: str) -> None:
 
 @contextmanager
 def print_client_warnings() -> Iterator[None]:
-    """Print the warnings of the client library like other messages."""
+    """Print the warnings of the client library like other messages.
+
+    A warning that ends with advice for Python programs also has that text in ``python_advice``.
+    """
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            print_message(f"warning: {record.getMessage()}")
+            text = record.getMessage().removesuffix(getattr(record, "python_advice", ""))
+            print_message(f"warning: {text}")
 
     log, handler = logging.getLogger("cursus.client"), Handler(logging.WARNING)
     log.addHandler(handler)

@@ -138,6 +138,10 @@ def test_units_in_the_options_of_the_broker(cursus, monkeypatch, tmp_path):
     assert (config.transaction_timeout_ms, config.log_retention_hours) == (5000, 168)
 
 
+def test_a_long_timeout_is_not_taken_for_milliseconds(broker, cursus):
+    assert cursus("ping", "--timeout", "500min").status == 0
+
+
 def test_a_topic_as_people_type_it(broker, cursus):
     words = "--retention-hours 7d --retention-bytes 1GB --timeout 50s --read-acl 'a, b,'"
     words += " --write-acl a --cleanup-policy 'delete, compact' --json"

@@ -274,6 +274,25 @@ def test_after_a_signal_a_member_commits_and_leaves(client, cursus, number):
 
 
 @pytest.mark.slow
+def test_ctrl_c_during_the_last_write_commits_what_was_printed(client, cursus):
+    cursus("produce", "t", stdin=b"x" * (1 << 20) + b"\nunread\n")
+    with start_cursus("consume", "t", "--group", "g", "--commit", "--count", "1") as process:
+        assert process.stdout.read(1) == b"x"
+        process.send_signal(signal.SIGINT)
+        assert (len(process.stdout.readall()), process.wait(60)) == (1 << 20, 130)
+    assert client.committed("g", "t", 0) == 1
+
+
+@pytest.mark.slow
+def test_a_failed_last_commit_is_no_success(client, cursus, controls):
+    cursus("produce", "t", stdin=b"x" * (1 << 20) + b"\n")
+    with start_cursus("consume", "t", "--group", "g", "--commit", "--count", "1") as process:
+        assert process.stdout.read(1) == b"x"
+        controls.broken = "__consumer_offsets"
+        assert (len(process.stdout.readall()), process.wait(60)) == (1 << 20, 1)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_sigterm_ends_a_member_whose_reader_has_stopped(client, cursus, unbuffered, monkeypatch):
     monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)

@@ -41,7 +41,7 @@ def test_a_line_without_the_separator_stops_the_command(broker, cursus):
         "2 accepted, 0 unknown, and nothing else was stored; the first record that the broker has "
         "not confirmed is line 4",
     ]
-    assert cursus(*produce, stdin=b":three\nd:4\n\n") == (0, b"", "")
+    assert cursus(*produce, stdin=b":three\nd:4\n \n") == (0, b"", "")
     assert cursus(*read).out == b"a=1 =2 =three d=4 "
 
 

@@ -195,7 +195,8 @@ def test_the_advice_for_a_group_on_a_pattern_keeps_the_offsets_of_each_topic(ord
         for command in first.err.rpartition(": ")[2].split("&&"):
             assert cursus(*shlex.split(command)[1:]).status == 0
         rest = cursus("consume", topic, f"--group={group}.{topic}", "--until=end")
-        assert (reset.err, first.out, rest.out, rest.err) == ("", b"b\n", b"c\n", "")
+        assert (reset.err, first.status, first.out) == ("", 1, b"")
+        assert (rest.out, rest.err) == (b"b\nc\n", "")
 
 
 def test_a_pattern_is_not_taken_for_a_typo(orders, cursus):

@@ -1,12 +1,14 @@
 """Records that a group does not read are named, and its lag is true."""
 
+import asyncio
 import shlex
 from unittest.mock import AsyncMock
 
 import pytest
 from server.running import Client, RunningBroker, wait_for
 
-from cursus.client import sync
+from cursus.client import Client as AsyncClient
+from cursus.restore.commits import commit_offsets
 
 
 def test_a_group_reads_added_partitions(broker, cursus):
@@ -28,11 +30,13 @@ def test_the_way_out_for_a_group_that_does_not_grow(broker, cursus, monkeypatch,
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"read\nunread\n")
     cursus("group", "register", "g", subscription)
-    cursus("consume", "t", "--group", "g", "--commit", "--count", "1")
+    cursus("offset", "reset", "g", "--topic", "t", "--to", "1", "--execute")
     cursus("topic", "alter", "t", "--partitions", "3")
     cursus("produce", "t", "--partition", "2", stdin=b"a\nb\n")
-    for words in ("group describe g", "consume t --group g --until end"):
-        assert "group g does not read partitions 1 to 2 of t" in cursus(*words.split()).err
+    warning = "group g does not read partitions 1 to 2 of t"
+    assert warning in cursus("group", "describe", "g").err
+    if subscription == "t":  # a consumer refuses a group on a pattern
+        assert warning in cursus("consume", "t", "--group", "g", "--until", "end").err
     shown = cursus("offset", "get", "g")
     assert [(row["offset"], row["lag"]) for row in shown.rows] == [
         ("1", "1"),
@@ -49,11 +53,13 @@ def test_the_way_out_for_a_group_that_does_not_grow(broker, cursus, monkeypatch,
 def test_an_offset_beyond_the_end(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"1\n2\n3\n")
-    with (
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
-        sync.Consumer(client, "t", group="g", commit=None) as consumer,
-    ):
-        consumer.commit({0: 10})
+    cursus("group", "register", "g", "t")
+
+    async def commit_as_another_client_could():
+        async with AsyncClient(f"127.0.0.1:{broker.port}") as client:
+            await commit_offsets(client, "g", "t", {0: 10})
+
+    asyncio.run(commit_as_another_client_could())
     warning = "warning: t partition 0: commit 10 is beyond the end 3, so group g will skip"
     assert warning in cursus("consume", "t", "--group", "g", "--until", "end").err
     shown = cursus("offset", "get", "g", "--json")

@@ -9,8 +9,9 @@ is listed after the fetch. So a compacted partition is read in *passes*::
 
 A pass with a gap is followed by another, up to the current end. Only closed segments have gaps, so
 the read ends when its fetches have caught up with compaction. They must do so even if the
-application is slower than the writers. So later passes *read ahead* of it, up to a memory limit.
-If they still do not catch up, the read fails instead of going on for ever.
+application is slower than the writers. So later passes *read ahead* of it, up to a memory limit,
+and it gets no records meanwhile. If they still do not catch up, the read fails instead of going on
+for ever.
 
 Source: docs/client-reference.md; docs/spec/segments.md, section 13.
 """

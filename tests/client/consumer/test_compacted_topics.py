@@ -136,13 +136,21 @@ def test_a_slow_read_ends_although_every_update_is_compacted(open_prices):
     async def main():
         async with open_prices() as prices:
             await prices.update(KEYS)
-
-            async def write():
-                await prices.update(KEYS)
-                await asyncio.sleep(0.02)  # the work on the records
-
             async with prices.read() as consumer:
-                assert await read_slowly(consumer, write) == set(KEYS)
+                assert await read_slowly(consumer, lambda: prices.update(KEYS)) == set(KEYS)
+
+    run(main())
+
+
+def test_a_later_pass_is_fetched_before_the_application_can_delay_it(open_prices):
+    async def main():
+        async with open_prices() as prices:
+            await prices.update(KEYS, "old")
+            async with prices.read() as consumer:
+                await prices.update(KEYS)
+                while (await consumer.get()).value == b"old":
+                    pass
+                assert consumer._core.partitions.states[0].at_end
 
     run(main())
 

@@ -12,13 +12,11 @@ from cursus.client.network.responses import split_names
 from cursus.formats.arguments import (
     ArgumentError,
     argument_error,
-    read_duration,
     read_integer,
     read_word,
     to_flag,
     to_number,
 )
-from cursus.formats.arguments import Seconds as Seconds
 from cursus.wire.compression import Compression
 from cursus.wire.tls import client_context
 
@@ -130,9 +128,6 @@ def read_compression(compression: Any) -> Compression:
     """Return the method with this name."""
     names = [method.name.lower() for method in Compression]
     return Compression[read_word("compression", compression or "none", names).upper()]
-
-
-read_interval = read_duration
 
 
 def read_acks(acks: Any) -> Literal["0", "1", "all"]:

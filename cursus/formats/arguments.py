@@ -7,7 +7,6 @@ The ``to_`` functions only convert, and return other values as they are. The ``r
 return a value of one type, or raise.
 """
 
-import logging
 import math
 import re
 import reprlib
@@ -19,8 +18,6 @@ from operator import index
 from typing import Any, Final, cast
 
 from cursus.formats.enum_names import enum_text
-
-log = logging.getLogger("cursus.arguments")
 
 _NUMBER: Final = re.compile(r"[+-]?((\d{1,30}\.?\d*|\.\d+)(e[+-]?\d+)?|inf)", re.ASCII)
 _FLAGS: Final = {
@@ -53,16 +50,6 @@ def argument_error(name: str, value: object, expected: str, advice: str = "") ->
     shown = reprlib.repr(value) if is_plain else kind  # a configuration may contain a token
     text = f"{name} must be {expected}, not {shown}"
     return ArgumentError(f"{text}; {advice}" if advice else text)
-
-
-def warn(name: str, value: object, expected: str, effect: str) -> None:
-    """Log that a value is not what the argument takes, and what happens instead."""
-    log.warning("%s=%s is not %s, so %s", name, reprlib.repr(value), expected, effect)
-
-
-def warn_unused(name: str, why: str) -> None:
-    """Log that an argument is ignored. Its value may be a secret, and is left out."""
-    log.warning("%s has no effect %s", name, why)
 
 
 def to_word(value: Any, words: Collection[str]) -> Any:
@@ -104,7 +91,7 @@ def read_flag(name: str, value: Any, default: bool = False) -> bool:
     return flag
 
 
-def read_number(name: str, value: Any, default: Any = None, *, needed: bool = True) -> Any:
+def read_number(name: str, value: Any, default: Any = None) -> Any:
     """Return an ``int`` or a ``float``, or ``default`` for ``None``."""
     if value is None:
         return default
@@ -115,9 +102,7 @@ def read_number(name: str, value: Any, default: Any = None, *, needed: bool = Tr
     return number
 
 
-def read_integer(
-    name: str, value: Any, _rounding: Any = None, *, minimum: int | None = None
-) -> int:
+def read_integer(name: str, value: Any, *, minimum: int | None = None) -> int:
     """Return an ``int``. Nothing is rounded, and ``None`` is refused."""
     number = value if type(value) is int else to_number(value)
     if type(number) is int and (minimum is None or number >= minimum):

@@ -102,7 +102,7 @@ def test_a_partition_as_a_float_does_not_fail_later_records(client):
         assert producer.send("bills", "a", partition=0.0).partition == 0
         assert producer.send("bills", "b", partition=0).partition == 0
         assert producer.send(b"bills", "c").topic == "bills"
-        with pytest.raises(InvalidRequest, match=r"no partition 0\.5"):
+        with pytest.raises(ArgumentError, match="partition must be a whole number"):
             producer.send("bills", "d", partition=0.5)
 
 

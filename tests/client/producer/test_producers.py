@@ -196,6 +196,8 @@ REFUSED_RECORDS = [
 MISTYPED_RECORDS = [
     ({"topic": "t", "value": None}, TypeError),
     ({"topic": "t", "value": "x", "partition": "first"}, TypeError),
+    ({"topic": "t", "value": "x", "partition": False}, TypeError),
+    ({"topic": "t", "value": "x", "key": 0}, TypeError),
     ({"topic": ["t", "u"], "value": "x"}, TypeError),
 ]
 
@@ -240,13 +242,11 @@ def test_sync_send_raises_for_a_refused_record_and_flush_counts_the_puts(client,
 
 
 @pytest.mark.parametrize(("record", "error"), MISTYPED_RECORDS)
-def test_sync_send_and_flush_raise_type_error_but_put_does_not(client, record, error):
+def test_sync_send_and_put_raise_type_error_at_once(client, record, error):
     with producer_between_good_records("sync", client) as producer:
         assert_send_raises(producer, record, error)
-        producer.put(**record)
-        producer.put(**record)
         with pytest.raises(error):
-            producer.flush()
+            producer.put(**record)
 
 
 @BOTH
@@ -258,8 +258,8 @@ def test_a_partitioner_must_name_a_partition(client, kind):
 
 
 def test_type_error_of_one_record_does_not_hide_records_lost(client):
-    producer = sync.Producer(client)
-    producer.put("t", None)
+    producer = sync.Producer(client, partitioner=lambda _key, _count: None)
+    producer.put("t", "x", key="k")
     producer.put("missing", "x")
     with pytest.raises(RecordsLost) as caught:
         producer.close()

@@ -403,11 +403,13 @@ def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_u
     producer = sync.Producer(client)
     with ThreadPoolExecutor(1) as silent:
         for _ in range(150):
-            thread = threading.Thread(target=producer.put, args=("t", None))
+            thread = threading.Thread(
+                target=producer.put, args=("t", "x"), kwargs={"partition": -1}
+            )
             thread.start()
             thread.join()
-            silent.submit(producer.put, "t", None).result()
-            with pytest.raises(TypeError):
+            silent.submit(producer.put, "t", "x", partition=-1).result()
+            with pytest.raises(RecordsLost):
                 producer.flush()
         gc.collect()
         kept = [item for item in gc.get_objects() if type(item) is delivery_failures.Loss]
@@ -520,8 +522,6 @@ def connect():
 def work(rows):
     for row in rows:
         producer.put("t", row)
-    if sys.argv[3] == "flush":
-        producer.flush()
 
 if __name__ == "__main__":
     with ProcessPoolExecutor(1, multiprocessing.get_context(sys.argv[2]), connect) as pool:
@@ -534,11 +534,9 @@ if __name__ == "__main__":
     "method",
     ["fork", *(pytest.param(it, marks=pytest.mark.full_size) for it in ("forkserver", "spawn"))],
 )
-def test_a_worker_of_a_pool_warns_unless_its_jobs_flush(served, client, tmp_path, method):
+def test_a_worker_of_a_pool_flushes_when_it_ends(served, client, tmp_path, method):
     (program := tmp_path / "pool.py").write_text(POOL)
-    said = python(program, served.address, method, "forget").stderr
-    assert said.count("a producer ends with 5 records") == 1, said
-    assert python(program, served.address, method, "flush").stderr == ""
+    assert python(program, served.address, method).stderr == ""
     assert read_values(client) == list("abcde")
 
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
+from cursus.client.contexts import running_loop
 from cursus.client.errors import Unavailable
-from cursus.client.introspection import running_loop
 from cursus.client.loop_affinity import LoopAffinity
 from cursus.client.loop_thread import Portal
 from cursus.client.producer.delivery_failures import LossTracker

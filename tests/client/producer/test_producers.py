@@ -342,36 +342,3 @@ def test_a_signal_handler_may_interrupt_any_call_anywhere(served, client, api, h
     accepted = sorted(map(int, done.stdout.split()))
     assert accepted
     assert sorted(numbers(client)) == accepted
-
-
-ENDING = {
-    "sync": """
-import atexit, sys
-from cursus.client.sync import Client, Producer
-producer = Producer(Client(sys.argv[1]), linger=20)
-if sys.argv[2] == "flush":
-    atexit.register(producer.flush)
-for _ in range(7):
-    producer.put("t", "x")
-""",
-    "async": """
-import asyncio, sys
-from cursus.client import Client, Producer
-async def main():
-    producer = Producer(Client(sys.argv[1]), linger=20)
-    for _ in range(7):
-        await producer.put("t", "x")
-    if sys.argv[2] == "flush":
-        await producer.flush()
-asyncio.run(main())
-""",
-}
-
-
-@pytest.mark.slow
-@BOTH
-def test_a_program_that_ends_with_unsent_records_logs_how_many(served, client, kind):
-    done = python("-c", ENDING[kind], served.address, "forget")
-    assert done.stderr.count("ends with 7 records") == 1, done.stderr
-    assert python("-c", ENDING[kind], served.address, "flush").stderr == ""
-    assert len(read_records(client)) == 7

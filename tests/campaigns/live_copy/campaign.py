@@ -58,7 +58,7 @@ class Seed:
         self.counts, self.steps, self._numbers = result.counts, [], count()
         config = {name: rng.choice(values) for name, values in SETTINGS.items()}
         config["log_segment_bytes"] = rng.choice([1500, 1500, 3000, 7000])
-        config |= {"log_index_size_bytes": 512, "log_index_interval_bytes": 1024}
+        config["log_index_interval_bytes"] = 1024
         self.broker, self.ledger = Broker(self.logs, clock, config), Ledger()
         self.work = Work(rng, self.broker, self.ledger)
         #: The accidents that are not repaired, and whether anything was written since the first.

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Iterable, Iterator
+from enum import Enum, auto
 from itertools import chain
 from opcode import opmap
 from operator import length_hint
@@ -77,21 +78,42 @@ def report_failure(holder: ExecutionContext, name: str) -> None:
     log.warning(text, name, what, exc_info=error)
 
 
+class _LoopKind(Enum):
+    """What asks a batch for its records. Only a function stops early as a matter of course."""
+
+    STATEMENT = auto()
+    COMPREHENSION = auto()
+    #: Such as ``any()``, ``next()`` or ``executemany()``, or a generator expression.
+    FUNCTION = auto()
+
+
+def _identify_loop(frame: FrameType | None) -> _LoopKind:
+    """Tell from its current instruction how a frame asks for the first record."""
+    if frame is None or frame.f_code.co_name == "<genexpr>":
+        return _LoopKind.FUNCTION
+    code, index = frame.f_code.co_code, frame.f_lasti
+    if code[index] != opmap["FOR_ITER"]:
+        return _LoopKind.FUNCTION
+    # A comprehension begins by swapping its empty result with the iterable.
+    is_comprehension = opmap["SWAP"] in code[index - 6 : index : 2]
+    return _LoopKind.COMPREHENSION if is_comprehension else _LoopKind.STATEMENT
+
+
 class RecordBatch(list[Record]):
     """The result of ``get_many()``: a list that notices if a loop over it stops early.
 
-    It follows the first loop of any kind. Only a ``for`` statement can replace that one, so a later
-    ``any()`` holds nothing back, and an earlier ``sum()`` does not hide a ``break``.
+    A program can loop several times, to search, to work and to log. The batch *follows* the one
+    that most likely does the work.
     """
 
-    __slots__ = ("_holders", "_is_for_statement", "_open_loop", "is_in_loop", "loop_count")
+    __slots__ = ("_holders", "_loop_kind", "_open_loop", "is_in_loop", "loop_count")
 
     def __init__(self, records: Iterable[Record], holders: Holders) -> None:
         super().__init__(records)
         self._holders = holders
         #: The iterator of the followed loop, unless that has reached the end.
         self._open_loop: Iterator[Record] | None = None
-        self._is_for_statement = False
+        self._loop_kind: _LoopKind | None = None
         #: Is the program still inside that loop?
         self.is_in_loop = False
         #: How many loops were followed.
@@ -104,12 +126,11 @@ class RecordBatch(list[Record]):
     def _follow_loop(self) -> Iterator[Iterator[Record]]:
         self._holders.add(current_context())
         records = super().__iter__()
-        is_nested = self.is_in_loop
-        is_for_statement = _is_in_for_statement(sys._getframe().f_back)
-        if is_nested or (self.loop_count and not is_for_statement):
+        kind = _identify_loop(sys._getframe().f_back)
+        if not self._should_follow(kind):
             yield records
             return
-        self._open_loop, self._is_for_statement, self.is_in_loop = records, is_for_statement, True
+        self._open_loop, self._loop_kind, self.is_in_loop = records, kind, True
         self.loop_count += 1
         try:
             yield records
@@ -117,15 +138,20 @@ class RecordBatch(list[Record]):
         finally:
             self.is_in_loop = False
 
+    def _should_follow(self, kind: _LoopKind) -> bool:
+        if self.is_in_loop:  # an inner loop
+            return False
+        if self._loop_kind is None or kind is _LoopKind.STATEMENT:
+            return True
+        if self.is_complete:  # a later any() must not hold back finished work
+            return kind is _LoopKind.COMPREHENSION
+        # The real work can follow a search, but a log line must not hide a break or an error.
+        return self._loop_kind is _LoopKind.FUNCTION
+
     @property
     def is_complete(self) -> bool:
         """Has the followed loop reached the end?"""
         return self.loop_count > 0 and self._open_loop is None
-
-    @property
-    def was_only_searched(self) -> bool:
-        """Has no loop used the batch, except functions such as ``any()`` that have returned?"""
-        return not (self._is_for_statement or self.is_in_loop)
 
     def list_unfinished(self, *, counts_current: bool) -> list[Record]:
         """Return the records that a loop has not got past. Without a loop, there are none."""
@@ -137,10 +163,3 @@ class RecordBatch(list[Record]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Copy and pickle the records as a plain list."""
         return list, (self[:],)
-
-
-def _is_in_for_statement(frame: FrameType | None) -> bool:
-    """Does this frame ask for a record with ``for``, and not through a function such as ``any``?"""
-    if frame is None or frame.f_code.co_name == "<genexpr>":
-        return False
-    return frame.f_code.co_code[frame.f_lasti] == opmap["FOR_ITER"]

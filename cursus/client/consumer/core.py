@@ -84,6 +84,8 @@ class ConsumerCore:
         #: The error that has ended the consumer, and whether a read has raised it.
         self._error: BaseException | None = None
         self._has_raised_error = False
+        #: Where closed consumers of this client and group have stopped without progress.
+        self._earlier_stops: set[tuple[int, int]] = set()
         self._create_read_path(options)
         self._create_assignment(options)
 
@@ -143,6 +145,7 @@ class ConsumerCore:
         if self._is_started or self._subscription.is_closed:
             return
         self._is_started = True
+        self._succeed_stuck_consumers()
         self.client.join(self)  # so that closing the client closes this consumer too
         try:
             await self._start_parts()
@@ -152,6 +155,19 @@ class ConsumerCore:
         # Another task has closed it during the start, and could not clean up all of it.
         if self._subscription.is_closed:
             await self._shut_down(_CLOSE_SECONDS)
+
+    def _succeed_stuck_consumers(self) -> None:
+        """Take over the check for progress from closed consumers of this client and group.
+
+        They wait for the client's close, but a scheduler can run its job for ever with one client.
+        """
+        for other in self.client.list_components():
+            if not (isinstance(other, ConsumerCore) and other._subscription.is_closed):
+                continue
+            is_same_group = (other.group, other.topic) == (self.group, self.topic)
+            if is_same_group and (position := other.cursor.stuck_position) is not None:
+                self._earlier_stops.add(position)
+                self.client.leave(other)
 
     async def _start_parts(self) -> None:
         group = self.group_assignment
@@ -276,7 +292,8 @@ class ConsumerCore:
 
     def judge_close(self, closer: Closer) -> None:
         """Take the first step of a ``close()``, after which a loop can still ask for more."""
-        self.closing_rule.apply(closer, is_final=self._repeats_earlier_consumer())
+        repeats_earlier_run = self.cursor.stuck_position in self._earlier_stops
+        self.closing_rule.apply(closer, is_final=repeats_earlier_run)
 
     def judge_block(self, error: BaseException | None) -> None:
         """Take the first step at the end of a ``with`` block."""
@@ -286,19 +303,6 @@ class ConsumerCore:
         """Take the first step for the client, which then calls :meth:`close`."""
         # An exception may have passed since the consumer's own close, so nothing more counts then.
         self.closing_rule.apply(closer, is_final=True, may_count=not self._subscription.is_closed)
-
-    def _repeats_earlier_consumer(self) -> bool:
-        """Has a closed consumer of this client and group stopped at the same first record?
-
-        A scheduler can run a job again and again without ever closing its client.
-        """
-        return any(
-            isinstance(other, ConsumerCore)
-            and other is not self
-            and other._subscription.is_closed
-            and other.cursor.is_stuck_like(self.cursor)
-            for other in self.client.list_components()
-        )
 
     async def close(self) -> None:
         """Take the second step for the client."""

@@ -107,7 +107,7 @@ def read_log_settings(log: LogSettings, topic_defaults: Mapping[str, Any]) -> Lo
     """Convert the settings that a program has built. Sizes can be smaller than in a broker."""
     if not isinstance(log, LogSettings):
         raise argument_error("log", log, "LogSettings")
-    values = {}
+    values: dict[str, Any] = {}
     for item in fields(LogSettings):
         key, given = item.name, getattr(log, item.name)
         read = read_setting if key == "log_min_cleanable_dirty_ratio" else _convert

@@ -1,6 +1,10 @@
 """Connect applications to a ``Site``, and damage and recover it while they run."""
 
+from contextlib import contextmanager
+
 from cursus.client import sync
+from cursus.client.network.responses import parse_assignment
+from cursus.wire.frame import Command
 
 
 def damage(site, topic, value):
@@ -29,6 +33,16 @@ def recover(site, before_reset=lambda: None, before_start=lambda: None):
 
 def connect(stack, site):
     return stack.enter_context(sync.Client(site.environment["CURSUS_BROKER"]))
+
+
+@contextmanager
+def bare_member(client, topic, group):
+    """Be a member that reads nothing. Unlike a consumer, it can join a group on a pattern."""
+    fields = {"topic": topic, "group": group, "member": "bare"}
+    joined = client.portal.call(client.inner.ask(Command.JOIN_GROUP, fields))
+    yield
+    fields["member"] = parse_assignment(joined).member
+    client.portal.call(client.inner.ask(Command.LEAVE_GROUP, fields))
 
 
 def open_consumer(stack, site, topic, **options):

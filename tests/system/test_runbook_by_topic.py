@@ -12,11 +12,13 @@ from pathlib import Path
 
 import pytest
 from support.broker_process import BrokerProcess
+from support.running_applications import bare_member
 from support.warm_commands import warm_commands
 
 from cursus import layout
 from cursus.client import NotFound, PermissionDenied
 from cursus.client.sync import Client, Consumer, Producer
+from cursus.restore.commits import commit_offsets
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "rare-repairs.md"
 TOPICS = ("payments", "orders", "order-mails")
@@ -37,8 +39,19 @@ def send(client, topic, value):
 
 
 def read(client, topic, group=None):
+    if group == "audit":
+        return read_on_pattern(client, topic, group)
     with Consumer(client, topic, group=group, until="end") as consumer:
         return [int(record.value) for record in consumer]
+
+
+def read_on_pattern(client, topic, group):
+    """Read and commit as another library would, because a consumer refuses such a group."""
+    with Consumer(client, topic, start=client.committed(group, topic, 0), until="end") as consumer:
+        numbers = [int(record.value) for record in consumer]
+        offsets = {0: consumer.status()[0].position}
+    client.portal.call(commit_offsets(client.inner, group, topic, offsets))
+    return numbers
 
 
 def run_shop(client):
@@ -100,7 +113,7 @@ def test_an_urgent_topic_is_in_use_while_the_others_are_restored(tmp_path, monke
         run(salvage_rest, 3)
         assert "holds other records" in run("cursus restore rest --execute", 1)
         assert "group default-group on payments" in run(restore_rest, 3)
-        with Consumer(shop, "orders", group="audit", commit=None):
+        with bare_member(shop, "orders", "audit"):
             assert "the group has members" in run(reset_rest, 1, "shop")
         run(reset_rest, principal="shop")
 

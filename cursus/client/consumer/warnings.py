@@ -6,11 +6,17 @@ Source: docs/client-reference.md.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from cursus.client.network.responses import GroupStatus
 from cursus.client.refusal_text import GROUP_PER_TOPIC
-from cursus.console.shell import quote, quote_operands
+from cursus.console.shell import quote_operands, quote_option
 from cursus.formats.topic_pattern import is_pattern
+
+HANDOVER_ADVICE: Final = (
+    ". The application did not finish or commit them within handover_timeout, so raise that "
+    "option of the consumer, or take fewer records at a time with max_records"
+)
 
 
 def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -> str:
@@ -19,13 +25,21 @@ def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -
     last = partitions - 1
     partition_text = f"partition {last}" if first == last else f"partitions {first} to {last}"
     if is_pattern(group.topic_name):
-        reason = "a group on a pattern cannot grow;"
+        reason = "a group on a pattern cannot grow; for each topic,"
     else:
         reason = "the broker has not let the group grow; use a broker of 0.34.0 or later, or"
     return (
         f"group {group.group_name} does not read {partition_text} of {topic}, because {reason} "
-        f"move its consumers to a new group: cursus group register NEW {quote(group.topic_name)} "
-        f"&& cursus offset reset NEW --from-group {quote(group.group_name)} --execute"
+        f"move its consumers to a new group: {_format_move(group, topic, 'NEW')}"
+    )
+
+
+def _format_move(group: GroupStatus, topic: str, new_group: str) -> str:
+    """Return the commands that continue one topic of a group in a new group."""
+    return (
+        f"cursus group register {quote_operands(new_group, topic)} && cursus offset reset "
+        f"{quote_option('--from-group', group.group_name)} {quote_option('--topic', topic)} "
+        f"--execute {quote_operands(new_group)}"
     )
 
 
@@ -39,14 +53,10 @@ def moved_partitions_warning(
     group: str | None, topic: str, partitions: Sequence[int], has_timed_out: bool
 ) -> str:
     """Say that another member repeats records, and what to change if a handover has timed out."""
-    advice = (
-        ". The application did not finish or commit them within handover_timeout, so raise that "
-        "option of the consumer, or take fewer records at a time with max_records"
-    )
     return (
         f"group {group} of {topic}: partitions {partitions} have moved to another member, which "
         "gets their uncommitted records again. This consumer can no longer commit them"
-        f"{advice if has_timed_out else ''}"
+        f"{HANDOVER_ADVICE if has_timed_out else ''}"
     )
 
 
@@ -58,10 +68,7 @@ def describe_pattern_group(group: GroupStatus, topic: str) -> str:
         f"and a consumer reads only {topic}. Members that read different topics would divide the "
         "partition numbers, and nobody would read the rest of each topic. Instead, "
         f"{GROUP_PER_TOPIC}. To continue {topic} in the new group {new_group}, "
-        "stop the members and run: "
-        f"cursus group register {quote_operands(new_group, topic)} && cursus offset reset "
-        f"--from-group {quote(group.group_name)} --topic {quote(topic)} --execute "
-        f"{quote_operands(new_group)}"
+        f"stop the members and run: {_format_move(group, topic, new_group)}"
     )
 
 

@@ -13,7 +13,7 @@ from support.ride_accidents import zero_offsets
 from support.rides import SECOND, verdict_document, zero
 from support.rides import history as history
 from support.rides import logs as logs
-from support.running_applications import connect, damage, open_consumer
+from support.running_applications import bare_member, connect, damage, open_consumer
 
 from cursus.client import CursusError, sync
 from cursus.formats.recovery.salvage_report import SavedGroup
@@ -100,7 +100,7 @@ def test_a_released_script_can_reset_groups_that_run_and_have_gone_on(site):
         # Without the list, only a group that is exactly at the file's offsets is accepted.
         file.write_text(saved)
         file.with_name("committed-positions.json").unlink()
-        open_consumer(stack, site, "first", group="all")
+        stack.enter_context(bare_member(connect(stack, site), "first", "all"))
         refusals = site.run(reset, (1,))
     assert "group mail: it is already past" in refusals
     assert "group all:" not in refusals

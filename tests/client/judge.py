@@ -3,12 +3,13 @@
 *order*      within a partition, the program gets each record in order, without a gap
 *unfinished* no commit passes a record whose processing did not finish
 *receipt*    a receipt means that this record is at this offset
-*close*      after an orderly close, the member has left, and all processed records are committed
-             or one warning was logged; only a program that hides its reader may get the warning
+*close*      after an orderly close, the member has left, and all processed records are committed;
+             only if the client cannot know that the last ones are finished may it leave these out,
+             and log one warning or raise ``no_progress``
 *once*       transactions have copied exactly the records below the committed offsets
 
 The judge keeps its own account, and reads the logs without a consumer. ``python -m client.judge``
-runs many programs.
+runs many programs. Those of ``campaigns.programs`` have fewer steps, but are real processes.
 """
 
 import argparse
@@ -16,7 +17,7 @@ import logging
 import sys
 import traceback
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from unittest.mock import patch
 
@@ -28,7 +29,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from client.runners import Simulated, call
 from cursus import client as core
-from cursus.client import CursusError, RecordsLost, TransactionAborted
+from cursus.client import CursusError, InvalidRequest, RecordsLost, TransactionAborted
 from cursus.client.consumer import fetcher
 from cursus.wire.batch import decode_batch
 from cursus.wire.frame import Command
@@ -40,8 +41,8 @@ READ_METHODS = ("get", "wait_for", "get_many", "max_records", "loop")
 cancel_points = st.none() | st.integers(0, 11)
 #: Selects one of the runner's detours.
 detours = st.integers(0, 10)
-#: How often each kind of program has got the warning.
-WARNED = Counter()
+#: How often a close has left finished records out, for each reason.
+REPEATED = Counter()
 
 
 class Warnings(logging.Handler):
@@ -70,7 +71,10 @@ def step(method):
 
 
 class Programs(RuleBasedStateMachine):
-    """``received`` and ``processed`` count the records of ``log`` in each partition."""
+    """``received`` and ``processed`` count the records of ``log`` in each partition.
+
+    ``earlier`` counts those before the last read, of which the client is never in doubt.
+    """
 
     def __init__(self, runner):
         super().__init__()
@@ -86,8 +90,8 @@ class Programs(RuleBasedStateMachine):
         self.consumer = self.connection_patch = None
         self.warnings = Warnings()
         logging.getLogger("cursus.client").addHandler(self.warnings)
-        #: Why the client may be unable to commit the unprocessed records, or ``None``.
-        self.warning_reason = None
+        #: Why the client cannot know whether the last records are finished, or ``None``.
+        self.doubt = None
         self.client, self.observer = runner.client(), runner.client()
 
     # -- the account -----------------------------------------------------------------------
@@ -98,6 +102,10 @@ class Programs(RuleBasedStateMachine):
     def mark_processed(self):
         self.processed = dict(self.received)
 
+    def ask_for_more(self):
+        self.mark_processed()
+        self.earlier, self.doubt = dict(self.received), None
+
     def receive(self, record):
         partition, got = record.partition, (record.offset, record.value)
         expected = self.log[partition][self.received[partition] :][:1]
@@ -105,12 +113,11 @@ class Programs(RuleBasedStateMachine):
             "order", [got] == expected, f"got {got} in partition {partition}, not {expected}"
         )
         self.received[partition] += 1
-        if not self.warnings.count:
-            self.warning_reason = None
 
-    def receive_next(self, record):
-        self.mark_processed()
+    def receive_in_loop(self, record):
+        self.ask_for_more()
         self.receive(record)
+        self.doubt = "a loop has not got past its record"
 
     async def check_committed_counts(self):
         """Return the number of records below each committed offset, and check it."""
@@ -135,17 +142,26 @@ class Programs(RuleBasedStateMachine):
                     name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}"
                 )
 
+    @contextmanager
+    def allow_no_progress(self):
+        try:
+            yield
+        except InvalidRequest as error:
+            is_at_first_read = self.earlier == self.committed_at_start
+            if not (error.code == "no_progress" and self.doubt and is_at_first_read):
+                raise
+
     async def check_close(self):
         warnings = self.warnings.count
-        check_invariant(
-            "close",
-            warnings <= bool(self.warning_reason),
-            f"{warnings} warnings, with {self.warning_reason}",
-        )
-        if self.mode == "automatic" and not warnings:
+        check_invariant("close", warnings <= bool(self.doubt), f"{warnings} warnings: {self.doubt}")
+        if self.mode == "automatic" and self.doubt is None:
             await self.check_commit("close")
         else:
-            await self.check_committed_counts()
+            counts = await self.check_committed_counts()
+            if self.mode == "automatic":
+                has_earlier = all(counts[n] >= self.earlier[n] for n in PARTITIONS)
+                check_invariant("close", has_earlier, f"committed {counts} of {self.earlier}")
+                REPEATED[self.doubt] += counts != self.processed
         members = (await call(self.observer.group(self.group))).member_count
         check_invariant("close", not members, "the member has not left")
 
@@ -186,21 +202,18 @@ class Programs(RuleBasedStateMachine):
             await call(self.observer.create_topic(topic, len(PARTITIONS)))
         await call(self.observer.register_group(self.group, self.topic))
         self.source = self.runner.api.Producer(self.observer)
-        self.producer = self.runner.api.Producer(self.client)
+        # Its records are no results, and ``cancel_all_tasks`` loses some.
+        self.producer = self.runner.api.Producer(self.client, hold_commits=False)
         await self.write(0, backlog, transactional=False)
         await self.open()
 
-    def count_warning(self):
-        if self.warnings.count:
-            WARNED[self.warning_reason] += 1
-            self.consumer.abandon() if self.runner.api is core else self.consumer.inner.abandon()
-        self.warnings.count, self.warning_reason = 0, None
-
     async def open(self):
-        self.count_warning()
+        if self.doubt is not None:  # or the client's close would raise no_progress for it
+            self.consumer.abandon()
+        self.warnings.count, self.doubt = 0, None
         self.committed_at_start = await self.check_committed_counts()
         self.received, self.processed = dict(self.committed_at_start), dict(self.committed_at_start)
-        self.uncopied = []
+        self.earlier, self.uncopied = dict(self.committed_at_start), []
         self.closed = self.damaged = False
         every = COMMIT_SECONDS if self.mode == "automatic" else None
         self.consumer = self.runner.api.Consumer(
@@ -228,10 +241,11 @@ class Programs(RuleBasedStateMachine):
 
     async def conclude(self):
         self.mark_processed()
-        with suppress(RecordsLost):
+        if self.closed:  # an exception may have passed since then
+            self.doubt = self.doubt or "only the client is closed after another's close"
+        with suppress(RecordsLost), self.allow_no_progress():
             await call(self.client.close())
         await self.check_close()
-        self.count_warning()
         stored = await self.read_output(0)
         for value, offset in self.receipts.items():
             check_invariant(
@@ -283,7 +297,7 @@ class Programs(RuleBasedStateMachine):
         runner, consumer, pending = self.runner, self.consumer, self.count_unreceived()
         seconds = runner.patience if pending else EMPTY_READ_SECONDS
         before = dict(self.received)
-        self.mark_processed()
+        self.ask_for_more()
         try:
             if way == "get":
                 self.receive(await call(consumer.get(seconds)))
@@ -300,12 +314,12 @@ class Programs(RuleBasedStateMachine):
             elif pending:
                 count = min(count, pending)
                 try:
-                    loop = runner.loop_over(consumer, count, self.receive_next)
+                    loop = runner.loop_over(consumer, count, self.receive_in_loop)
                     await runner.run_with_timeout(loop, seconds)
                     if pending - self.count_unreceived() < count:
-                        self.mark_processed()  # the loop has asked for more, and has ended
+                        self.ask_for_more()  # the loop has asked for more, and has ended
                 except BaseException:
-                    self.mark_processed()  # the loop was waiting for the next record
+                    self.ask_for_more()  # the loop was waiting for the next record
                     raise
             else:
                 await call(consumer.get(seconds))
@@ -359,7 +373,7 @@ class Programs(RuleBasedStateMachine):
             if body == "failure":
                 raise WorkError
 
-        self.mark_processed()
+        self.ask_for_more()
         with suppress(WorkError):
             if body == "call":
                 receive(await self.runner.call_indirectly(detour, ask))
@@ -369,9 +383,9 @@ class Programs(RuleBasedStateMachine):
             if detour == "wait_for":
                 self.mark_processed()  # the reader itself has caught the exception
             else:
-                self.warning_reason = "the reader failed"
-        elif detour == "thread" or (body == "work" and detour in self.runner.hidden):
-            self.warning_reason = f"reader: {detour}, {body}"  # release 0.3.0 commits none of these
+                self.doubt = "the reader failed"
+        elif detour == "thread" and body == "work":
+            self.doubt = "a plain thread has read"
         if closes and body != "failure":
             self.mark_processed()
         if closes or body == "failure":
@@ -385,9 +399,9 @@ class Programs(RuleBasedStateMachine):
         await self.replace_unusable_consumer()
         if not self.count_unreceived():
             await self.write(1, 1, transactional=False)
-        self.mark_processed()
+        self.ask_for_more()
         await self.runner.ignore_result(partial(self.consumer.get, self.runner.patience), rival)
-        self.warning_reason = "a result was not collected"
+        self.doubt = "a result was not collected"
         await self.close_through(closer)
         await self.check_close()
         await self.open()
@@ -395,6 +409,8 @@ class Programs(RuleBasedStateMachine):
     async def close_through(self, detour):
         if detour >= len(self.runner.detours):
             return await call(self.consumer.close())
+        if self.runner.detours[detour] not in self.runner.in_place:
+            self.doubt = self.doubt or "another task or thread has closed"
         await self.runner.call_indirectly(self.runner.detours[detour], self.consumer.close)
 
     async def run_cancellable(self, work, cancel):
@@ -418,7 +434,7 @@ class Programs(RuleBasedStateMachine):
         await self.replace_unusable_consumer()
         if self.mode == "transactions":
             return await self.transact(cancel, fails)
-        self.mark_processed()
+        self.ask_for_more()
 
         async def commit():
             await call(self.consumer.commit())
@@ -470,7 +486,7 @@ class Programs(RuleBasedStateMachine):
                 await call(consumer.close())
 
         again = how == "twice"
-        with suppress(WorkError):
+        with suppress(WorkError), self.allow_no_progress():
             again |= bool(await self.run_cancellable(close(), cancel))
         if again:
             await call(consumer.close())
@@ -483,7 +499,7 @@ class Programs(RuleBasedStateMachine):
         with suppress(WorkError):
             try:
                 if fails:
-                    self.warning_reason = self.warning_reason or "the reader failed"
+                    self.doubt = self.doubt or "the reader failed"
                     raise WorkError
                 self.mark_processed()
             finally:
@@ -507,6 +523,7 @@ class Programs(RuleBasedStateMachine):
         self.mark_processed()
         await self.runner.close_from_elsewhere(self.consumer.close, wait=False)
         if asks and self.runner.api is core:
+            self.ask_for_more()
             await self.runner.loop_over(self.consumer, 1, self.receive)
         else:
             await call(self.consumer.close())
@@ -581,8 +598,8 @@ def main(argv=None):
             failures.append(format_failure(number, arguments))
         else:
             print(f"seed {number}: {count} programs have broken no invariant", flush=True)
-    for warning_reason, count in WARNED.most_common():
-        print(f"{count} warnings: {warning_reason}")
+    for doubt, count in REPEATED.most_common():
+        print(f"{count} closes have left finished records out: {doubt}")
     print(f"{options.programs} programs, failed seeds: {len(failures)}", *failures, sep="\n")
     return 1 if failures else 0
 

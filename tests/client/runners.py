@@ -39,6 +39,8 @@ class Simulated:
     api, patience, prefix = core, 10.0, ""
     #: Ways to make a call through another task.
     detours = ("task", "wait_for", "gather", "wait", "shield", "task group", "nested")
+    #: Those that keep the call in the caller's task.
+    in_place = ("wait_for",)
     #: Further ways, which hide who gets the result.
     hidden = ("late", "late wait_for", "as_completed", "with a rival")
 
@@ -201,6 +203,7 @@ class Blocking:
     api, patience = sync, 60.0
     #: Ways to make a call through another thread or a loop.
     detours = ("pool", "to_thread", "run_until_complete")
+    in_place = ()
     #: Further ways, which hide who gets the result, or how the thread ends.
     hidden = ("late job", "thread")
     _numbers = itertools.count()

@@ -10,6 +10,7 @@ from server.running import RunningBroker
 from client.judge import judge
 from client.runners import Blocking
 from cursus.client import Consumer, sync
+from cursus.client.consumer.core import ConsumerCore
 from cursus.client.producer import sender
 
 
@@ -63,9 +64,9 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
 def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
     close = Consumer.close
 
-    async def finishing(self):
-        self.cursor.mark_processed()
-        return await close(self)
+    def finishing(self):
+        self._core.cursor.mark_processed()
+        return close(self)
 
     monkeypatch.setattr(Consumer, "close", finishing)
     with pytest.raises(InvariantError, match=r"^unfinished"):
@@ -73,11 +74,11 @@ def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
 
 
 def test_a_close_that_does_not_wait_for_the_first_is_found(monkeypatch):
-    shut_down = Consumer._shut_down
+    shut_down = ConsumerCore._shut_down
 
     async def once(self, timeout):
-        return {} if self._closed else await shut_down(self, timeout)
+        return {} if self._subscription.is_closed else await shut_down(self, timeout)
 
-    monkeypatch.setattr(Consumer, "_shut_down", once)
+    monkeypatch.setattr(ConsumerCore, "_shut_down", once)
     with pytest.raises(InvariantError, match=r"^close"):
         judge(50, shrink=False, only=["read", "close_elsewhere_and_here"])

@@ -128,7 +128,13 @@ PARTS = (
         sample="--minutes 1 --restarts 2 --seed {seed}",  # too short to show a leak
     ),
     Part(
-        "programs",
+        "programs/processes",
+        "campaigns.programs.campaign",
+        full="--programs 5000 --jobs {jobs}",
+        sample="--programs 200 --seed {seed} --jobs 1",
+    ),
+    Part(
+        "programs/steps",
         "client.judge",
         full="--programs 20000",
         sample="--programs 500 --seed {seed}",

@@ -38,6 +38,7 @@ def run_member(arguments: list[str], output: str, delay: float) -> None:
         faulthandler.register(alarm, chain=True)
     signal.setitimer(signal.ITIMER_REAL, HANG_SECONDS)
     signal.setitimer(signal.ITIMER_PROF, SPIN_SECONDS)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     threading.excepthook = note_thread_error
     time.sleep(delay)
     sys.argv = arguments

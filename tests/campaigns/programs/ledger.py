@@ -138,6 +138,8 @@ class Ledger:
         if loses_commits or (shape.has_transactions and shape.members > 1):
             return math.inf
         last_reads = shape.read_size * shape.members
+        if interruption in ("supervisor", "retry"):  # each of the two attempts can leave a read
+            return 2 * last_reads
         if run.errors or interruption not in (None, *STOPS):
             return last_reads
         if interruption == "commit and break":

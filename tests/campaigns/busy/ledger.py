@@ -61,7 +61,7 @@ class Ledger:
                     transaction.commit()
 
     def sell(self, app):
-        with Producer(app.client) as producer:
+        with Producer(app.client, hold_commits=False) as producer:
             for _ in app.repeat(0.2):
                 number = next(self._numbers)
                 with self._noting("order", order := f"sale {number}".encode()):

@@ -55,7 +55,7 @@ class Application:
         return self.rng.choice([it for it in TOPICS if it.startswith(prefix)])
 
     def publish(self):
-        with Producer(self.client) as producer:
+        with Producer(self.client, hold_commits=False) as producer:
             for number in self.repeat(0.04):
                 producer.put(self.choose_topic("clicks"), "c" * 3000)
                 producer.put(self.choose_topic("prices"), "p" * 1500, key=f"item-{number % 97}")

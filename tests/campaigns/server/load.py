@@ -35,14 +35,14 @@ async def send_orders(client: Client, steps: range) -> None:
         sent = await producer.send("orders", format_value("orders", number), key=str(number))
         note("order", sent.partition, sent.offset, number)
 
-    async with Producer(client) as producer:
+    async with Producer(client, hold_commits=False) as producer:
         for step in steps:
             first = step * _ORDERS_PER_STEP
             await asyncio.gather(*map(send_order, range(first, first + _ORDERS_PER_STEP)))
 
 
 async def overwrite_keys(client: Client, steps: range) -> None:
-    async with Producer(client) as producer:
+    async with Producer(client, hold_commits=False) as producer:
         for number in steps:
             # Some keys are written only once, so that every compaction must keep their values.
             key = number % 7 if number % 10 else number
@@ -51,7 +51,7 @@ async def overwrite_keys(client: Client, steps: range) -> None:
 
 
 async def send_expiring_records(client: Client, steps: range) -> None:
-    async with Producer(client) as producer:
+    async with Producer(client, hold_commits=False) as producer:
         for number in steps:
             await producer.send("short", format_value("short", number))
             note("short", number)

@@ -208,7 +208,8 @@ class Applications:
     async def _send(self, topic: str, acks: Any) -> None:
         loop, name = asyncio.get_running_loop(), self.rng.getrandbits(32)
         client = self.client()  # connects with the first record
-        async with Producer(client, acks=acks) as producer:
+        # It stands for another process, so the members' commits must not wait for it.
+        async with Producer(client, acks=acks, hold_commits=False) as producer:
             for number in range(self.rng.randint(20, 60)):
                 value = f"{name} {number}".encode()
                 started = loop.time()

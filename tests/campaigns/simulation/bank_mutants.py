@@ -16,7 +16,8 @@ from cursus.broker.group_steps import GroupSteps
 from cursus.broker.partition.aggregates import PartitionAggregates
 from cursus.broker.partition.event_versions import EventBatch
 from cursus.broker.partition.partition import Accepted
-from cursus.client import Consumer, Transaction
+from cursus.client import Transaction
+from cursus.client.consumer.transaction_link import TransactionLink
 from cursus.server.commands import events, transactions
 
 _added = engine._add_missing
@@ -113,7 +114,7 @@ MUTANTS: Final = (
         "there",
     ),
     _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
-    _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 0, "offsets"),
+    _mutant_case("client skips aborted records", TransactionLink, "rewind", _nothing, 0, "offsets"),
     _mutant_case(
         "client trusts lost steps",
         Transaction,

@@ -184,7 +184,8 @@ class Group:
             await asyncio.sleep(0.1)
 
     async def _produce(self, client: Client) -> None:
-        async with Producer(client) as producer:
+        # It stands for another process, so the workers' commits must not wait for it.
+        async with Producer(client, hold_commits=False) as producer:
             while self.workers:
                 with suppress(CursusError):
                     await producer.send("t", "x", partition=self.rng.randrange(self.partitions))

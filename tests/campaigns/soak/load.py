@@ -97,7 +97,10 @@ class Load:
     async def produce(self, ledger: Ledger, steps: int, compression: str = "none") -> None:
         """Send a batch about three times a second, with one producer."""
         me = next(self._serial)
-        async with self.client(compression) as client, Producer(client) as producer:
+        async with (
+            self.client(compression) as client,
+            Producer(client, hold_commits=False) as producer,
+        ):
             for _ in range(steps):
                 if self.over:
                     break
@@ -123,7 +126,7 @@ class Load:
         async with self.client() as client:
             async with self.changing_topics:
                 await client.create_topic(ledger.topic, ledger.partitions)
-            async with Producer(client) as producer:
+            async with Producer(client, hold_commits=False) as producer:
                 await self._send(producer, me, ledger, 5)
             async with Consumer(client, ledger.topic, group=ledger.topic) as consumer:
                 for _ in range(5):

@@ -239,9 +239,7 @@ def test_a_bad_profile_is_refused_with_the_cause(tmp_path, text, cause):
     assert "s3cret" not in raised.value.message
 
 
-def test_a_client_never_drops_tls_silently(capsys):
+def test_a_client_never_drops_tls_silently():
     assert resolve_target({}, None, 1, {"CURSUS_TLS": "on"}).tls
     with pytest.raises(click.ClickException, match="CURSUS_TLS"):
-        resolve_target({}, None, 1, {"CURSUS_TLS": "required", "CURSUS_TOKEN": "secret"})
-    assert not resolve_target({}, None, 1, {"CURSUS_TLS": "required"}).tls  # as in 0.1.0
-    assert "the connection is not encrypted" in capsys.readouterr().err
+        resolve_target({}, None, 1, {"CURSUS_TLS": "required"})

@@ -165,3 +165,10 @@ def test_a_process_that_never_serves_is_an_error_and_leaves_no_descriptor(
     with pytest.raises(BrokerFailure, match=message) as _kept_alive:
         Broker(tmp_path / "logs")
     assert set(os.listdir("/dev/fd")) <= before
+
+
+def test_an_empty_path_is_not_the_working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(BrokerFailure, match="log_dir must be the path of a directory"):
+        Broker("")
+    assert list(tmp_path.iterdir()) == []

@@ -121,9 +121,10 @@ def _fail_program(errors: list[str]) -> None:
     """Print the errors, and make the exit code differ from 0."""
     # The logging module has shut down, and the exit code needs its reason in any configuration.
     stream = sys.stderr
-    with suppress(OSError, ValueError):  # the stream may be closed
+    with suppress(AttributeError, OSError, ValueError):  # the stream may be None, or closed
         for text in errors:
-            print(f"cursus: error: {text}", file=stream, flush=True)
+            stream.write(f"cursus: error: {text}\n")
+        stream.flush()
     if _is_forked_worker():  # its next step is os._exit() too
         os._exit(_FLUSH_FAILED_EXIT_CODE)
     if not _ends_with_exception():
@@ -160,7 +161,7 @@ class _FailsToFlush:
         return getattr(self._stream, name)
 
     def flush(self) -> None:
-        self._stream.flush()
         if sys.is_finalizing():
             sys.stderr = self._stream
             raise OSError("records were lost")
+        self._stream.flush()

@@ -268,7 +268,7 @@ def test_a_close_waits_for_results_before_its_own_time_begins(served, client, mo
             await producer.put("out", "x")
             asyncio.get_running_loop().call_later(1, setattr, proxy, "stalled", False)
 
-    monkeypatch.setattr("cursus.client.consumer.consumer.CLOSE_SECONDS", 0.5)
+    monkeypatch.setattr("cursus.client.consumer.core._CLOSE_SECONDS", 0.5)
     with_slow_link(served, test)
     assert (stored(client), committed(client)) == (2, 100)
 

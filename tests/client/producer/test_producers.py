@@ -259,6 +259,7 @@ def test_a_partitioner_must_name_a_partition(client, kind):
 
 def test_type_error_of_one_record_does_not_hide_records_lost(client):
     producer = sync.Producer(client, partitioner=lambda _key, _count: None)
+    producer.send("t", "the topic is known")
     producer.put("t", "x", key="k")
     producer.put("missing", "x")
     with pytest.raises(RecordsLost) as caught:

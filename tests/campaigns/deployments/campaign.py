@@ -4,10 +4,11 @@
     python -m campaigns.deployments.campaign --only 12-asyncio   those whose names have this text
     python -m campaigns.deployments.campaign --python PATH       with the release of that Python
 
-The broker and the workers have their default settings. Half of the workers commit automatically,
-and the others are pipelines, which store a result for each record. In each setup, the group grows
-and shrinks, is deployed with the new workers first and then with the old ones stopped first, and
-lives through a restart of the broker. These counts must be 0:
+The broker and the workers have their default settings. Two thirds of the workers are pipelines,
+which ``put()`` a result for each record. Half of these commit each batch themselves, and all other
+workers commit automatically. In each setup, the group grows and shrinks, is deployed with the new
+workers first and then with the old ones stopped first, and lives through a restart of the broker.
+These counts must be 0:
 
 *repeated*     records that were processed more than once
 *missed*       unprocessed records; with a backlog, only those below the commits of the group
@@ -40,7 +41,7 @@ from typing import NamedTuple
 from server.running import accepts_clients, free_port, wait_for
 
 from campaigns.commands import format_failure
-from campaigns.deployments.workers import Work, read_ledgers, write_program
+from campaigns.deployments.workers import KINDS, Work, read_ledgers, write_program
 from cursus.client.sync import Client, Consumer, Producer
 
 RECORDS_PER_SECOND = 200
@@ -110,11 +111,9 @@ class Deployment:
 
     def _start_worker(self) -> None:
         number, setup, before = len(self._processes), self._setup, self._list_members()
-        is_pipeline = number % 2 == 0
-        program = write_program(
-            self._address, is_pipeline=is_pipeline, is_blocking=setup.is_blocking, push=setup.push
-        )
-        ledger = f"{'pipeline' if is_pipeline else 'worker'}-{number}.ledger"
+        kind = KINDS[number % len(KINDS)]
+        program = write_program(self._address, kind, is_blocking=setup.is_blocking, push=setup.push)
+        ledger = f"{kind}-{number}.ledger"
         self._workers.append(self._spawn("-c", program, ledger))
         deadline = time.monotonic() + 120
         while not self._list_members() - before:

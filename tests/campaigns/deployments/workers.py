@@ -1,10 +1,13 @@
 """Turn the two workers of ``docs/client.md`` into programs that keep a ledger."""
 
+import re
 from pathlib import Path
 from typing import NamedTuple
 
 from support.manual_examples import find_example
 
+#: The workers of a group take turns. The last kind commits each batch itself.
+KINDS = ("pipeline", "worker", "pipeline-manual")
 #: Replaces the handlers. Each uses 1 ms of CPU, and notes when it has worked on which record.
 _HANDLERS = """
 import os, sys, time
@@ -36,10 +39,15 @@ class Work(NamedTuple):
     worker: str
 
 
-def write_program(address: str, *, is_pipeline: bool, is_blocking: bool, push: bool) -> str:
+def write_program(address: str, kind: str, *, is_blocking: bool, push: bool) -> str:
     """Return a worker of the group ``mail``, whose argument is the path of its ledger."""
-    word = "def remind(" if is_pipeline else "def handle("
+    word = "def handle(" if kind == "worker" else "def remind("
     program = find_example("client.md", word, address).replace('group="remind"', 'group="mail"')
+    if kind == "pipeline-manual":
+        program = program.replace('group="mail"', 'group="mail", commit=None')
+        commit = "await producer.flush(); await bills.commit()"
+        program, count = re.subn(r"print\(.*", commit, program)
+        assert count == 1, "the guide's pipeline no longer prints once, after each batch"
     program = program.replace("asyncio.run(main())", f"{_HANDLERS}\nasyncio.run(main())")
     if push:
         program = program.replace('group="mail"', 'group="mail", push=True')

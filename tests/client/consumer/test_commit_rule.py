@@ -227,15 +227,38 @@ def test_commit_after_each_record_of_a_batch_and_then_an_error(jobs, commit):
     assert jobs.run(blocking, commit=commit) == jobs.run(with_asyncio, commit=commit) == FAILED_AT_3
 
 
-def test_commit_after_a_search_commits_the_whole_batch(jobs):
+def test_commit_after_a_break_in_a_generator_over_the_batch(jobs):
     def program(consumer, work):
-        batch = consumer.get_many(max_records=3)
-        assert any(record.value for record in batch)
-        for index in range(len(batch)):
-            work(batch[index])
+        for record in (record for record in consumer.get_many() if record.value):
+            work(record)
+            if len(work.done) == 3:
+                break
         consumer.commit()
 
     assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
+def test_a_function_does_the_work_after_a_search(jobs):
+    def program(consumer, work):
+        batch = consumer.get_many(max_records=3)
+        assert any(record.value for record in batch)
+        list(map(work, batch))
+
+    assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
+def test_listing_the_batch_after_an_error_does_not_hide_the_error(jobs):
+    def program(consumer, work):
+        batch = consumer.get_many()
+        try:
+            for record in batch:
+                work.fail_once_at_3(record)
+        except WorkFailed:
+            logged.extend([record.offset for record in batch])
+
+    logged = []
+    assert jobs.run(program) == STOPPED_AT_3
+    assert logged == [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
 
 
 def test_try_inside_the_block_around_a_loop(jobs):

@@ -115,21 +115,27 @@ def test_the_error_of_a_job_without_progress_says_what_to_call(jobs):
         next(iter(consumer))
 
 
-def test_a_client_that_stays_open_notices_the_second_job_without_progress(jobs):
+def take_first_record_and_close(client, group):
     """A plain ``close()`` is not final, because a loop can still ask for more after it."""
+    consumer = sync.Consumer(client, "t", group=group)
+    consumer.start()
+    next(iter(consumer))
+    consumer.close()
 
-    def job():
-        consumer = sync.Consumer(client, "t", group="scheduled")
-        consumer.start()
-        next(iter(consumer))
-        consumer.close()
 
-    client = sync.Client(jobs.address)
-    job()
-    with pytest.raises(InvalidRequest, match="no progress"):
-        job()
-    with pytest.raises(InvalidRequest, match="no progress"):
-        client.close()  # which is final for the first job
+def test_a_client_that_stays_open_notices_the_second_job_without_progress(jobs):
+    with sync.Client(jobs.address) as client:
+        take_first_record_and_close(client, "scheduled")
+        with pytest.raises(InvalidRequest, match="no progress"):
+            take_first_record_and_close(client, "scheduled")
+
+
+def test_the_close_of_a_client_raises_nothing_if_a_later_job_has_made_progress(jobs):
+    with sync.Client(jobs.address) as client:
+        take_first_record_and_close(client, "resumed")
+        with sync.Consumer(client, "t", group="resumed") as consumer:
+            assert consumer.get().offset == 0
+    assert jobs.observer.committed("resumed", "t", 0) == 1
 
 
 def test_a_job_that_exits_inside_the_block_repeats_its_batch_with_a_warning(jobs, caplog):

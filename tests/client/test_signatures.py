@@ -14,12 +14,17 @@ OPTIONS = {
 }
 ASYNCIO_ONLY = {
     # For simulations, and for the other classes of the client.
-    "Client": {"dial", "random", "ask", "connect", "join", "leave", "unique_name"},
-    "Consumer": {
-        *("abandon", "assignment", "status", "stop_committing"),  # docs/api.md says so
-        *("require_transactional", "progress", "advance", "rewind", "rejoin"),  # for transactions
-        *("await_askers", "ready"),  # for wrappers
+    "Client": {
+        "dial",
+        "random",
+        "ask",
+        "connect",
+        "join",
+        "leave",
+        "list_components",
+        "unique_name",
     },
+    "Consumer": {"assignment", "status", "stop_committing"},  # docs/api.md says so
 }
 
 

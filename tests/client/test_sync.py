@@ -72,9 +72,8 @@ def test_what_was_lost_is_raised(served: BrokerProcess) -> None:
         producer.put("missing", "x")
         with pytest.raises(RecordsLost, match="topic not found"):
             producer.flush()
-        producer.put("missing", None)  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            producer.flush(30)
+            producer.put("missing", None)  # type: ignore[arg-type]
         producer.close()
     client = sync.Client(f"127.0.0.1:{free_port()}", timeout=0.2)
     with pytest.raises(ConnectionFailed), client:

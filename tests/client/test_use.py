@@ -114,7 +114,7 @@ def test_a_group_resumes_at_its_committed_offset(served: BrokerProcess) -> None:
                     await producer.put("t", str(n))
             async with Consumer(client, "t", group="g") as consumer:
                 async for record in consumer:  # pragma: no branch
-                    if record.offset == 4:
+                    if record.offset == 5:
                         break
             assert await client.committed("g", "t", 0) == 5
 

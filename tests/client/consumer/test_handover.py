@@ -40,7 +40,7 @@ class Group(AsyncExitStack):
 
     def make_member(self, client=None, **options):
         consumer = Consumer(client or self.client, "t", group="g", **options)
-        membership = consumer._group_assignment.membership
+        membership = consumer._core.group_assignment.membership
         membership._member_name = next(self._names) + membership._member_name[1:]
         return consumer
 
@@ -326,7 +326,9 @@ def test_a_returning_member_skips_what_its_group_has_committed(
             if not keeps_connections:
                 runner.cut()
             other = group.make_member()
-            other._group_assignment.membership.handover_seconds = None  # as if ours had expired
+            other._core.group_assignment.membership.handover_seconds = (
+                None  # as if ours had expired
+            )
             async with other:
                 await producer.send("t", "during the outage")
                 assert (await other.get()).offset == 10
@@ -398,7 +400,7 @@ def test_a_new_group_keeps_its_start_if_its_first_commit_is_fenced(runner, monke
     async def commit_after_a_visit(*arguments):
         monkeypatch.setattr(Membership, "commit", commit)
         visitor = group.make_member(commit=None)
-        visitor._group_assignment.membership.handover_seconds = None  # it takes over at once
+        visitor._core.group_assignment.membership.handover_seconds = None  # it takes over at once
         async with visitor:
             pass
         await commit(*arguments)
@@ -471,13 +473,15 @@ async def test_an_open_transaction_fails_if_a_visitor_has_committed_its_record(g
 
     async def visit():
         visitor = group.make_member(commit=None)
-        visitor._group_assignment.membership.handover_seconds = None  # the member notices nothing
+        visitor._core.group_assignment.membership.handover_seconds = (
+            None  # the member notices nothing
+        )
         async with visitor:
             await visitor.get_many(max_records=4)
             await visitor.commit()
 
     await group.runner.close_from_elsewhere(visit)
-    member._group_assignment.membership.rejoin()
+    member._core.group_assignment.membership.rejoin()
     await asyncio.sleep(0.1)
     assert (await member.get()).offset == 5
     with pytest.raises(TransactionAborted) as aborted:

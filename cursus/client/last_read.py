@@ -10,12 +10,11 @@ import asyncio
 import logging
 import sys
 from collections.abc import Iterable, Iterator
-from enum import Enum, auto
 from itertools import chain
 from opcode import opmap
 from operator import length_hint
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
 
 from cursus.client.batches import Record
 from cursus.client.contexts import ExecutionContext, ThreadCall, current_context
@@ -52,6 +51,8 @@ class Holders:
 
     def find_failed(self, besides: ExecutionContext | None = None) -> ExecutionContext | None:
         """Return a holder that has ended with an exception, or that was cancelled."""
+        if besides is self.reader and len(self._cancellations) == 1:  # as at nearly every read
+            return None
         for holder in list(self._cancellations):
             if holder is besides or isinstance(holder, ThreadCall):
                 continue
@@ -78,25 +79,25 @@ def report_failure(holder: ExecutionContext, name: str) -> None:
     log.warning(text, name, what, exc_info=error)
 
 
-class _LoopKind(Enum):
-    """What asks a batch for its records. Only a function stops early as a matter of course."""
-
-    STATEMENT = auto()
-    COMPREHENSION = auto()
-    #: Such as ``any()``, ``next()`` or ``executemany()``, or a generator expression.
-    FUNCTION = auto()
+#: What asks a batch for its records. A function, such as ``any()``, ``next()`` or
+#: ``executemany()``, can stop early as a matter of course.
+type _LoopKind = Literal["statement", "comprehension", "function"]
+_FOR_ITER, _GET_ITER, _SWAP = opmap["FOR_ITER"], opmap["GET_ITER"], opmap["SWAP"]
 
 
 def _identify_loop(frame: FrameType | None) -> _LoopKind:
     """Tell from its current instruction how a frame asks for the first record."""
-    if frame is None or frame.f_code.co_name == "<genexpr>":
-        return _LoopKind.FUNCTION
+    while frame is not None and frame.f_code.co_name == "<genexpr>":  # which only passes them on
+        frame = frame.f_back
+    if frame is None:
+        return "function"
     code, index = frame.f_code.co_code, frame.f_lasti
-    if code[index] != opmap["FOR_ITER"]:
-        return _LoopKind.FUNCTION
+    before = code[index - 6 : index : 2]
+    # Python turns any() of a generator expression into a loop too, but without GET_ITER.
+    if code[index] != _FOR_ITER or _GET_ITER not in before:
+        return "function"
     # A comprehension begins by swapping its empty result with the iterable.
-    is_comprehension = opmap["SWAP"] in code[index - 6 : index : 2]
-    return _LoopKind.COMPREHENSION if is_comprehension else _LoopKind.STATEMENT
+    return "comprehension" if _SWAP in before else "statement"
 
 
 class RecordBatch(list[Record]):
@@ -109,7 +110,7 @@ class RecordBatch(list[Record]):
     __slots__ = ("_holders", "_loop_kind", "_open_loop", "is_in_loop", "loop_count")
 
     def __init__(self, records: Iterable[Record], holders: Holders) -> None:
-        super().__init__(records)
+        self.extend(records)
         self._holders = holders
         #: The iterator of the followed loop, unless that has reached the end.
         self._open_loop: Iterator[Record] | None = None
@@ -124,10 +125,11 @@ class RecordBatch(list[Record]):
         return chain.from_iterable(self._follow_loop())
 
     def _follow_loop(self) -> Iterator[Iterator[Record]]:
-        self._holders.add(current_context())
-        records = super().__iter__()
+        if (looper := current_context()) is not self._holders.reader:
+            self._holders.add(looper)
+        records = list.__iter__(self)
         kind = _identify_loop(sys._getframe().f_back)
-        if not self._should_follow(kind):
+        if self.loop_count and not self._should_replace(kind):
             yield records
             return
         self._open_loop, self._loop_kind, self.is_in_loop = records, kind, True
@@ -138,15 +140,16 @@ class RecordBatch(list[Record]):
         finally:
             self.is_in_loop = False
 
-    def _should_follow(self, kind: _LoopKind) -> bool:
+    def _should_replace(self, kind: _LoopKind) -> bool:
+        """Does a further loop take the place of the followed one?"""
         if self.is_in_loop:  # an inner loop
             return False
-        if self._loop_kind is None or kind is _LoopKind.STATEMENT:
+        if kind == "statement":
             return True
         if self.is_complete:  # a later any() must not hold back finished work
-            return kind is _LoopKind.COMPREHENSION
+            return kind == "comprehension"
         # The real work can follow a search, but a log line must not hide a break or an error.
-        return self._loop_kind is _LoopKind.FUNCTION
+        return self._loop_kind == "function"
 
     @property
     def is_complete(self) -> bool:

@@ -202,6 +202,19 @@ def test_break_in_a_loop_that_searches_the_batch_for_each_record(jobs):
     assert jobs.run(program) == THREE_IN_EACH_RUN
 
 
+def test_a_break_behind_a_filter_is_noticed_after_a_complete_pass(jobs):
+    def program(consumer, work):
+        batch = consumer.get_many()
+        assert sum(len(record.value) for record in batch) > 0
+        for record in (it for it in batch if it.value):
+            if len(work.done) == 3:
+                break
+            work(record)
+        assert [record.offset for record in batch]
+
+    assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
 def test_a_search_after_a_complete_loop_holds_nothing_back(jobs):
     def program(consumer, work):
         batch = consumer.get_many(max_records=3)

@@ -41,7 +41,15 @@ def note_dropped(records: PendingRecords) -> None:
         text = _describe_loss(records, count)
         log.warning("%s", text)
         if not records.queue.closed:
-            _find_handler().dropped.append(text)
+            _find_handler().errors.append(text)
+
+
+def note_close(records: PendingRecords) -> None:
+    """Note the losses that a close will raise in an exit handler, whose errors Python ignores."""
+    main = threading.main_thread()
+    is_in_exit_handler = threading.current_thread() is main and not main.is_alive()
+    if is_in_exit_handler and (count := records.losses.unreported_count):
+        _find_handler().errors.append(_describe_loss(records, count))
 
 
 def _find_handler() -> _ExitHandler:
@@ -61,8 +69,8 @@ class _ExitHandler:
     def __init__(self) -> None:
         self.pid = os.getpid()
         self.producers: WeakSet[PendingRecords] = WeakSet()
-        #: The messages about producers that were garbage collected without a close.
-        self.dropped: list[str] = []
+        #: The messages about the losses that fail the program.
+        self.errors: list[str] = []
         self._is_interrupted = False
 
     def __call__(self) -> None:
@@ -71,7 +79,6 @@ class _ExitHandler:
 
     def __del__(self) -> None:
         flushed = self._flush()
-        errors = self.dropped
         for records in self._list_own_producers():
             # After its flush, a producer only has records that daemon threads are still putting.
             unsent = 0 if records in flushed else records.count()
@@ -79,9 +86,9 @@ class _ExitHandler:
                 if records.queue.closed:  # the program has interrupted the close itself
                     log.warning("%s", _describe_loss(records, count))
                 else:
-                    errors.append(_describe_loss(records, count))
-        if errors and self.pid == os.getpid():
-            _fail_program(errors)
+                    self.errors.append(_describe_loss(records, count))
+        if self.errors and self.pid == os.getpid():
+            _fail_program(self.errors)
 
     def _list_own_producers(self) -> list[PendingRecords]:
         return [records for records in self.producers if not records.is_inherited]

@@ -80,6 +80,7 @@ report.write("still in the buffer")
         ("raise KeyError", "t", (1, 100)),
         ("raise KeyError", "missing", (1, 0)),
         ("raise KeyboardInterrupt", "t", (-signal.SIGINT, 100)),
+        ("atexit.register(producer.close)", "missing", (120, 0)),
         ("sys.stderr.close()", "missing", (120, 0)),
         ("import code; code.InteractiveInterpreter().runsource('1 / 0')", "missing", (120, 0)),
     ],

@@ -145,6 +145,7 @@ def test_a_metrics_producer_holds_commits_unless_it_opts_out(client, options):
         metrics.close()
 
 
+@pytest.mark.slow
 def test_an_error_that_a_send_or_a_delivery_has_raised_holds_nothing_back(served, client):
     async def main():
         async with Client(served.address) as own, Producer(own) as producer:

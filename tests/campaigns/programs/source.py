@@ -215,10 +215,12 @@ def _add_commit(shape: Shape, work: str) -> str:
 
 
 def _write_client_block(shape: Shape) -> str:
-    body = _add_catch(shape, "outside", _write_consumer_block(shape))
-    body = _add_producer(shape, ("outside", "left to the client", "never closed"), body)
-    if shape.closed == "client":
-        return _add_close(shape, "client", "Client(ADDRESS)", body)
+    outer_producers = ("outside", "left to the client", "never closed")
+    body = _write_consumer_block(shape)
+    if shape.closed == "client":  # the consumer has no block of its own
+        body = _add_producer(shape, outer_producers, body)
+        return _add_catch(shape, "outside", _add_close(shape, "client", "Client(ADDRESS)", body))
+    body = _add_producer(shape, outer_producers, _add_catch(shape, "outside", body))
     if shape.close_through == "atexit":
         return _join("client = Client(ADDRESS)", body)
     return _nest("ASYNC with Client(ADDRESS) as client:", body)

@@ -25,7 +25,7 @@ from click.types import StringParamType
 
 #: Takes the names that the user has typed, and yields what is wrong with them.
 type _Rule = Callable[[set[str]], Iterator[str]]
-type _Decorator = Callable[[Any], Any]
+type _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 #: The type of an option whose value may be empty or blank.
 ANY_TEXT: Final = StringParamType()

@@ -183,6 +183,7 @@ def api_page(note: str) -> str:
         "Import these from `cursus.client`. The [client reference](client-reference.md#errors) "
         "says what to do after each.\n",
         *list_errors(Exception, errors),
+        *list_errors(TypeError, errors),
         "",
     ]
     for title, paths in (("cursus.testing", TESTING), ("inspect_db", INSPECTOR)):

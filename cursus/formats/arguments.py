@@ -36,7 +36,7 @@ _LIKELY_MILLISECONDS: Final = {
 
 
 class ArgumentError(TypeError, ValueError):
-    """An argument cannot be used."""
+    """A ``TypeError`` for an argument that cannot be used. The call has had no effect."""
 
 
 class Seconds(float):

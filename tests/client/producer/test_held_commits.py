@@ -72,8 +72,13 @@ def test_a_pipeline_with_a_typo_in_its_output_topic_loses_nothing(client):
 
 
 def test_a_close_does_not_accept_the_loss_that_the_producer_has_just_raised(client):
-    with pytest.raises(RecordsLost), bills(client) as consumer, sync.Producer(client) as producer:
-        producer.put("otu", consumer.get_many()[-1].value)
+    def pipeline():
+        with bills(client) as consumer, sync.Producer(client) as producer:
+            for bill in consumer:
+                producer.put("otu", bill.value)
+
+    with pytest.raises(RecordsLost, match="100 records were lost"):
+        pipeline()
     assert committed(client) == 0
 
 
@@ -268,10 +273,10 @@ def test_a_close_waits_for_results_before_its_own_time_begins(served, client, mo
             proxy.stalled = True
             await producer.put("out", "x")
             asyncio.get_running_loop().call_later(1, setattr, proxy, "stalled", False)
+        assert (stored(client), committed(client)) == (2, 100)
 
     monkeypatch.setattr("cursus.client.consumer.core._CLOSE_SECONDS", 0.5)
     with_slow_link(served, test)
-    assert (stored(client), committed(client)) == (2, 100)
 
 
 @pytest.mark.parametrize("call", ["commit", "close"])
@@ -315,8 +320,10 @@ def test_an_automatic_commit_lets_a_batch_linger(served, client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("results", "repeated"), [("slow", 0), ("stuck", 3), ("lost", 3)])
-def test_a_handover_never_commits_past_its_results(served, client, results, repeated):
+@pytest.mark.parametrize(
+    ("results", "expected"), [("slow", (True, 3)), ("stuck", (False, 0)), ("lost", (False, 0))]
+)
+def test_a_handover_never_commits_past_its_results(served, client, results, expected):
     async def test(own, producer, proxy):
         await own.create_topic("two", 2)
         for partition in (0, 0, 0, 1, 1, 1):
@@ -330,19 +337,19 @@ def test_a_handover_never_commits_past_its_results(served, client, results, repe
                 await first.get_many(timeout=0)
             if results == "lost":
                 await own.delete_topic("out")
-            await producer.put("out", "x")
+            delivery = await producer.put("out", "x")
             if results != "stuck":
                 asyncio.get_running_loop().call_later(0.3, setattr, proxy, "stalled", False)
             async with Consumer(own, "two", **options) as second:
                 await until(second.status)
                 (taken,) = second.status()
-                seen.append(3 - await own.committed("pair", "two", taken))
+                seen.append((delivery.accepted, await own.committed("pair", "two", taken)))
             proxy.stalled = False
 
     seen = []
     with suppress(RecordsLost):
         with_slow_link(served, test)
-    assert seen == [repeated]
+    assert seen == [expected]
 
 
 # -- other loops and processes ------------------------------------------------------------------

@@ -60,7 +60,7 @@ class Shape:
     close_through: str = "with"
     closed: str = "consumer"
     interruption: str | None = None
-    #: Where a failure ends: inside the block that closes the consumer, outside, or with the program.
+    #: Whether a failure is caught inside the block that closes the consumer, or outside.
     catch: str | None = None
     fails_after_close: bool = False
     #: The interruption hits this record of a run, counted from 1.

@@ -25,7 +25,7 @@ def restore(site):
 
 
 def wait_for_end(consumer):
-    wait_for(lambda: consumer.inner._error)
+    wait_for(lambda: consumer._core._error)
     with pytest.raises(NotFound) as raised:
         consumer.get(60)
     assert consumer.close() == {}

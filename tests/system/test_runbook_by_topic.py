@@ -49,7 +49,7 @@ def read_on_pattern(client, topic, group):
     """Read and commit as another library would, because a consumer refuses such a group."""
     with Consumer(client, topic, start=client.committed(group, topic, 0), until="end") as consumer:
         numbers = [int(record.value) for record in consumer]
-        offsets = {0: consumer.status()[0].position}
+    offsets = {0: client.offsets(topic)[0].latest}
     client.portal.call(commit_offsets(client.inner, group, topic, offsets))
     return numbers
 

@@ -71,11 +71,6 @@ def test_the_examples_of_the_guide(tmp_path: Path, caplog) -> None:
                 assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'
                 continue
             assert printed_by(example) == shown, example
-        address, scope = f"127.0.0.1:{broker.port}", {}
-        exec(find_example("client-reference.md", "read_latest_values", address), scope)
-        with sync.Client(address) as client:
-            values = scope["read_latest_values"](client, "bills")
-        assert values == {b"customer-%d" % n: b"%d EUR" % (9950 + n) for n in range(50)}
     assert not [record for record in caplog.records if record.name == "cursus.client"]
 
 

@@ -18,6 +18,7 @@ Source: docs/client-reference.md, "When a record is processed".
 
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from cursus.client.consumer.cursor import Cursor
 from cursus.client.contexts import Closer, ThreadCall, current_context, handled_traceback
@@ -25,6 +26,8 @@ from cursus.client.errors import InvalidRequest
 from cursus.client.last_read import Holders
 
 log = logging.getLogger("cursus.client")
+
+_ADVICE: Final = "Before the close, call commit() if they are done, or abandon() if not"
 
 
 class ClosingRule:
@@ -76,7 +79,7 @@ class ClosingRule:
         error, self._error = self._error, None
         return error
 
-    def give_up(self, advice: str) -> None:
+    def give_up(self, advice: str = _ADVICE) -> None:
         """Warn if records come again, and let no later close count them or raise an error."""
         if self._is_undecided and self._commits_itself():
             self._has_given_up = True
@@ -127,7 +130,7 @@ class ClosingRule:
         elif self._has_holder_closed:
             cursor.abandon()  # the usual result of a break, which needs no warning
         else:
-            self.give_up("Before the close, call commit() if they are done, or abandon() if not")
+            self.give_up()
 
     def _has_run_ended(self, closer: Closer, holders: Holders) -> bool:
         """Is this the normal end of a run, and no signal or shutdown in the middle of the work?"""

@@ -26,9 +26,11 @@ Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisio
 """
 
 import asyncio
+import atexit
 from collections.abc import Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
+from weakref import WeakSet
 
 from cursus.client.batch_watch import BatchWatch
 from cursus.client.client import Client
@@ -55,6 +57,7 @@ from cursus.client.errors import (
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.transaction import Progress
 from cursus.formats.arguments import read_seconds
+from cursus.host.system import call_after_fork
 from cursus.host.tasks import start_task
 
 #: Time limits for closing a consumer, which includes the last commit and leaving the group.
@@ -62,6 +65,17 @@ from cursus.host.tasks import start_task
 #: cancellation.
 _CLOSE_SECONDS: Final = 5.0
 _INTERRUPTED_SECONDS: Final = 2.0
+
+#: The closed consumers whose last records are still undecided.
+_awaiting_client_close: Final[WeakSet[ConsumerCore]] = WeakSet()
+call_after_fork(_awaiting_client_close.clear)
+
+
+@atexit.register
+def _warn_of_undecided_records() -> None:
+    """Speak for the clients that a program never closes."""
+    for core in _awaiting_client_close:
+        core.closing_rule.give_up()
 
 
 class ConsumerCore:
@@ -167,7 +181,7 @@ class ConsumerCore:
             is_same_group = (other.group, other.topic) == (self.group, self.topic)
             if is_same_group and (position := other.cursor.stuck_position) is not None:
                 self._earlier_stops.add(position)
-                self.client.leave(other)
+                other._leave_client()
 
     async def _start_parts(self) -> None:
         group = self.group_assignment
@@ -364,9 +378,15 @@ class ConsumerCore:
             if group is not None:
                 uncommitted = await group.committer.commit_until_deadline(timeout, deadline)
                 await group.membership.leave(deadline)
-            if not self.closing_rule.needs_final_close:
-                self.client.leave(self)
+            if self.closing_rule.needs_final_close:
+                _awaiting_client_close.add(self)
+            else:
+                self._leave_client()
         return uncommitted
+
+    def _leave_client(self) -> None:
+        self.client.leave(self)
+        _awaiting_client_close.discard(self)
 
     # -- background tasks ------------------------------------------------------------------
 

@@ -17,9 +17,10 @@ order, and its cursor hands their records to the application. The offsets are::
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import length_hint
+from typing import Any
 
 from cursus.client.batches import FetchedPage, Fingerprint, Record
 from cursus.client.errors import CursusError
@@ -87,6 +88,8 @@ class PartitionState:
         self._awaits_first_page = position < identity.first_seen.latest
         #: The records of the open page that the application has not received.
         self.undelivered: Iterator[Record] = iter(())
+        #: All its records with that iterator, as one value because another thread reads both.
+        self._open_records: tuple[Sequence[Record], Any] = (), self.undelivered
         #: How often the fetched records were discarded.
         self.discard_count = 0
         #: The offset after the last fetched record that is meant for the application.
@@ -191,12 +194,25 @@ class PartitionState:
         if not self._has_open_page and self._pages:
             self._page_taken.set()
             self._awaits_first_page, self._has_open_page = False, True
-            self.undelivered = iter(self._pages.popleft().records(self.stop_offset))
+            self._offer(self._pages.popleft().records(self.stop_offset))
+
+    def _offer(self, records: Sequence[Record]) -> None:
+        self.undelivered = iter(records)
+        self._open_records = records, self.undelivered
+
+    def take_undelivered(self, limit: int | None) -> Sequence[Record]:
+        """Remove and return the next records of the open page. Any thread may call this."""
+        records, undelivered = self._open_records
+        start = len(records) - length_hint(undelivered)
+        taken = records[start : None if limit is None else start + limit]
+        undelivered.__setstate__(start + len(taken))  # several times as fast as islice()
+        return taken
 
     def close_exhausted_page(self) -> None:
         """Free the open page if the application has received all its records."""
         if self._has_open_page and not length_hint(self.undelivered):
-            self.undelivered, self._has_open_page = iter(()), False
+            self._offer(())
+            self._has_open_page = False
             self._finish_page()
 
     def call_when_read(self, callback: Callable[[], object]) -> None:
@@ -235,7 +251,8 @@ class PartitionState:
 
     def discard_buffered(self) -> None:
         """Discard the fetched records."""
-        self.undelivered, self._has_open_page = iter(()), False
+        self._offer(())
+        self._has_open_page = False
         self.discard_count += 1
         self._pages.clear()
         self._page_taken.set()

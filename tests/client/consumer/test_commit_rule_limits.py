@@ -233,13 +233,14 @@ def test_a_close_beside_the_work_does_not_commit_that_work(jobs, together):
 
 
 @pytest.mark.slow
-def test_a_job_that_closes_only_at_the_exit_repeats_its_batch_with_a_warning(jobs):
+@pytest.mark.parametrize("closed", ["client", "consumer"])
+def test_a_job_that_closes_only_at_the_exit_repeats_its_batch_with_a_warning(jobs, closed):
     script = f"""
 import atexit
 from cursus.client.sync import Client, Consumer
 client = Client({jobs.address!r})
-atexit.register(client.close)
 consumer = Consumer(client, "t", group="at-exit")
+atexit.register({closed}.close)
 consumer.start()
 print([record.offset for record in consumer.get_many(max_records=3)])
 """

@@ -92,6 +92,8 @@ class Programs(RuleBasedStateMachine):
         logging.getLogger("cursus.client").addHandler(self.warnings)
         #: Why the client cannot know whether the last records are finished, or ``None``.
         self.doubt = None
+        #: Has another task or thread read the last records, finished them, and ended?
+        self.has_worker_ended = False
         self.client, self.observer = runner.client(), runner.client()
 
     # -- the account -----------------------------------------------------------------------
@@ -104,7 +106,7 @@ class Programs(RuleBasedStateMachine):
 
     def ask_for_more(self):
         self.mark_processed()
-        self.earlier, self.doubt = dict(self.received), None
+        self.earlier, self.doubt, self.has_worker_ended = dict(self.received), None, False
 
     def receive(self, record):
         partition, got = record.partition, (record.offset, record.value)
@@ -210,7 +212,7 @@ class Programs(RuleBasedStateMachine):
     async def open(self):
         if self.doubt is not None:  # or the client's close would raise no_progress for it
             self.consumer.abandon()
-        self.warnings.count, self.doubt = 0, None
+        self.warnings.count, self.doubt, self.has_worker_ended = 0, None, False
         self.committed_at_start = await self.check_committed_counts()
         self.received, self.processed = dict(self.committed_at_start), dict(self.committed_at_start)
         self.earlier, self.uncopied = dict(self.committed_at_start), []
@@ -386,6 +388,7 @@ class Programs(RuleBasedStateMachine):
                 self.doubt = "the reader failed"
         elif detour == "thread" and body == "work":
             self.doubt = "a plain thread has read"
+        self.has_worker_ended = body == "work"
         if closes and body != "failure":
             self.mark_processed()
         if closes or body == "failure":
@@ -511,6 +514,9 @@ class Programs(RuleBasedStateMachine):
     @step
     async def close_elsewhere(self, handler):
         """The reader goes on in the next step: it asks again, closes, or fails."""
+        if self.has_worker_ended:
+            self.mark_processed()
+            self.doubt = self.doubt or "another task or thread has closed"
         await self.runner.close_from_elsewhere(self.consumer.close, handler=handler)
         self.closed = True
         await self.check_close()

@@ -4,8 +4,9 @@ from collections import Counter
 
 import pytest
 from server.running import RunningBroker
+from support.wrong_commits import commit_beyond_end
 
-from cursus.client import Client, sync
+from cursus.client import Client
 from cursus.wire.frame import Command
 
 
@@ -124,10 +125,8 @@ def test_every_group_without_rows_is_named(shop, cursus):
 
 
 def test_unknown_lags_come_last_and_their_warnings_are_limited(shop, broker, cursus):
-    with sync.Client(f"127.0.0.1:{broker.port}") as client:
-        for n in range(7):
-            with sync.Consumer(client, "bills", group=f"ahead-{n}", commit=None) as consumer:
-                consumer.commit({0: 99})
+    for n in range(7):
+        commit_beyond_end(broker.port, f"ahead-{n}", "bills", {0: 99})
     result = cursus("offset", "get", "--json")
     assert [row["lag"] for row in result.json] == [10, 0, 5, 3, *[None] * 7]
     assert result.json[-1]["group_lag"] is None

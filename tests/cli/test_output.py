@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 from cli.conftest import Cursus
 from server.running import RunningBroker, free_port
+from support.wrong_commits import commit_beyond_end
 
 from cursus.cli.output import print_table
 from cursus.client import sync
@@ -110,11 +111,7 @@ def test_one_wide_row_becomes_a_list(
 
 
 def test_a_commit_beyond_the_end_is_named(filled_broker: RunningBroker, cursus: Cursus) -> None:
-    with (
-        sync.Client(f"127.0.0.1:{filled_broker.port}") as client,
-        sync.Consumer(client, "t", group="g", commit=None) as consumer,
-    ):
-        consumer.commit({0: 626})
+    commit_beyond_end(filled_broker.port, "g", "t", {0: 626})
     for option in ((), ("--json",)):
         result = cursus("group", "describe", "g", *option)
         assert "commit 626 is beyond the end 1" in result.err

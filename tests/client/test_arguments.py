@@ -282,7 +282,7 @@ def test_a_failed_request_names_its_cause(calls, call, options, kind, text):
 @pytest.mark.parametrize(("value", "expected"), [("false", False), (None, True), ("", True)])
 def test_only_a_plain_no_turns_committed_only_off(value, expected):
     consumer = aio.Consumer(aio.Client("127.0.0.1:1"), "three", committed_only=value)
-    assert consumer._options.committed_only is expected
+    assert consumer._core._options.committed_only is expected
 
 
 def test_a_deadline_that_has_passed_is_a_timeout(calls):

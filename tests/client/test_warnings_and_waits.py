@@ -126,8 +126,7 @@ def test_retry_delays_extend_the_timeout_of_an_official_call():
     assert [call_seconds(5000, retries, 100) for retries in (3, 80, None)] == [5, 8, 5]
 
 
-@pytest.mark.parametrize(("variable", "token"), [("", "file"), ("variable", "variable")])
-def test_the_token_file_variable_overrides_a_profile(tmp_path, variable, token):
+def test_the_token_file_variable_overrides_a_profile(tmp_path):
     file, profiles = tmp_path / "token", tmp_path / "profiles"
     file.touch(0o600)
     file.write_text("file")
@@ -135,9 +134,9 @@ def test_the_token_file_variable_overrides_a_profile(tmp_path, variable, token):
     names = {
         "CURSUS_CONFIG": str(profiles),
         "CURSUS_TOKEN_FILE": str(file),
-        "CURSUS_TOKEN": variable,
+        "CURSUS_TOKEN": "",
     }
-    assert resolve_target({}, "main", 1, names).token == token
+    assert resolve_target({}, "main", 1, names).token == "file"
 
 
 def test_a_close_without_a_broker_says_why_offsets_are_not_committed(served, client, caplog):

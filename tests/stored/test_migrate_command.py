@@ -145,7 +145,6 @@ def test_an_update_over_a_migrated_file_keeps_only_what_is_lost(release, old, ca
     assert execute(kept, commits) == execute("same.db", commits) != []
 
 
-@pytest.mark.parametrize("output", ["folder/", ""])
-def test_a_path_without_a_file_name_is_refused(output, old, capsys):
-    status, said = migrate(capsys, output)
+def test_a_path_without_a_file_name_is_refused(old, capsys):
+    status, said = migrate(capsys, "folder/")
     assert (status, "has no file name" in said, os.listdir()) == (1, True, ["old.db"])

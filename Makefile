@@ -224,8 +224,8 @@ simulate: setup
 		--options="$(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM)))"
 
-# 20,000 generated programs that use the client, against the simulated broker.
-# PROGRAMS=250 SEED=7 repeats one part.
+# 5,000 generated programs as real processes, and 20,000 against the simulated broker.
+# PROGRAMS=250 SEED=7 runs fewer of each.
 programs: setup
 	@$(CAMPAIGN) programs \
 		--options="$(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(SEED),--seed $(SEED))"

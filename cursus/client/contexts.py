@@ -7,6 +7,7 @@ application code: an asyncio task, a job, or else a :class:`ThreadCall`.
 
 import asyncio
 import inspect
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -128,7 +129,15 @@ def _is_in_signal_handler() -> bool:
             arguments += values[varargs]
         if any(value is caller for value in arguments):
             return True
+        has_deleted_argument = any(name not in values for name in [*names, varargs] if name)
+        if has_deleted_argument and frame.f_code in _list_handler_codes():
+            return True
     return False
+
+
+def _list_handler_codes() -> list[object]:
+    handlers = map(signal.getsignal, signal.valid_signals())
+    return [getattr(handler, "__code__", None) for handler in handlers]
 
 
 def _is_alive(thread: threading.Thread) -> bool:

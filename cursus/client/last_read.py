@@ -100,45 +100,59 @@ def _identify_loop(frame: FrameType | None) -> _LoopKind:
     return "comprehension" if _SWAP in before else "statement"
 
 
+def _may_be_zip(caller: FrameType | None) -> bool:
+    """Does this frame hand an iterable to a function, and does its code use ``zip()``?"""
+    if caller is None:
+        return False
+    code = caller.f_code
+    return code.co_code[caller.f_lasti] != _GET_ITER and "zip" in code.co_names
+
+
 class RecordBatch(list[Record]):
     """The result of ``get_many()``: a list that notices if a loop over it stops early.
 
     A program can loop several times, to search, to work and to log. The batch *follows* the one
-    that most likely does the work.
+    that most likely does the work, and any that another holder runs at the same time.
     """
 
-    __slots__ = ("_holders", "_loop_kind", "_open_loop", "is_in_loop", "loop_count")
+    __slots__ = ("_holders", "_is_later_zip", "_loop_kind", "_looper", "_open_loops")
 
     def __init__(self, records: Iterable[Record], holders: Holders) -> None:
         self.extend(records)
         self._holders = holders
-        #: The iterator of the followed loop, unless that has reached the end.
-        self._open_loop: Iterator[Record] | None = None
+        #: The iterators of the followed loops that have not reached the end.
+        self._open_loops: list[Iterator[Record]] = []
         self._loop_kind: _LoopKind | None = None
-        #: Is the program still inside that loop?
-        self.is_in_loop = False
-        #: How many loops were followed.
-        self.loop_count = 0
+        #: The holder that is inside the followed loop.
+        self._looper: ExecutionContext | None = None
+        #: ``zip(results, batch)`` after a complete loop ends without asking beyond the last record.
+        self._is_later_zip = False
 
     def __iter__(self) -> Iterator[Record]:
+        is_later_zip = self.is_complete and _may_be_zip(sys._getframe().f_back)
         # The generator runs only before the first and after the last record, which keeps the speed.
-        return chain.from_iterable(self._follow_loop())
+        return chain.from_iterable(self._follow_loop(is_later_zip))
 
-    def _follow_loop(self) -> Iterator[Iterator[Record]]:
+    def _follow_loop(self, is_later_zip: bool) -> Iterator[Iterator[Record]]:
         if (looper := current_context()) is not self._holders.reader:
             self._holders.add(looper)
         records = list.__iter__(self)
         kind = _identify_loop(sys._getframe().f_back)
-        if self.loop_count and not self._should_replace(kind):
+        is_parallel = self._looper is not None and self._looper is not looper
+        if is_parallel and kind != "function":
+            self._open_loops.append(records)
             yield records
-            return
-        self._open_loop, self._loop_kind, self.is_in_loop = records, kind, True
-        self.loop_count += 1
-        try:
+        elif self._loop_kind is None or self._should_replace(kind):
+            self._open_loops, self._loop_kind, self._is_later_zip = [records], kind, is_later_zip
+            self._looper = looper
+            try:
+                yield records
+            finally:
+                self._looper = None
+        else:
             yield records
-            self._open_loop = None
-        finally:
-            self.is_in_loop = False
+        if records in self._open_loops:
+            self._open_loops.remove(records)
 
     def _should_replace(self, kind: _LoopKind) -> bool:
         """Does a further loop take the place of the followed one?"""
@@ -152,15 +166,21 @@ class RecordBatch(list[Record]):
         return self._loop_kind == "function"
 
     @property
+    def is_in_loop(self) -> bool:
+        """Is the program still inside the followed loop?"""
+        return self._looper is not None
+
+    @property
     def is_complete(self) -> bool:
-        """Has the followed loop reached the end?"""
-        return self.loop_count > 0 and self._open_loop is None
+        """Has there been a loop, and have the followed ones reached the end?"""
+        return self._loop_kind is not None and not self._open_loops
 
     def list_unfinished(self, *, counts_current: bool) -> list[Record]:
         """Return the records that a loop has not got past. Without a loop, there are none."""
-        if (loop := self._open_loop) is None:
+        remaining = max(map(length_hint, self._open_loops[:]), default=None)
+        if remaining is None or (remaining == 0 and self._is_later_zip and not self.is_in_loop):
             return []
-        next_index = len(self) - length_hint(loop)
+        next_index = len(self) - remaining
         return self[next_index if counts_current else max(next_index - 1, 0) :]
 
     def __reduce__(self) -> tuple[Any, ...]:

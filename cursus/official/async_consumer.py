@@ -153,7 +153,7 @@ class AsyncConsumer:
         finally:
             holders = consumer._core.cursor.holders
             if holders is not None and (closer.context in holders or not holders.list_running()):
-                consumer._core.closing_rule.give_up(CLOSING_ADVICE)
+                consumer._core.closing_rule.end_with_warning(CLOSING_ADVICE)
             await self._disconnect()
 
     async def _disconnect(self) -> None:

@@ -134,7 +134,7 @@ class Consumer:
         # The garbage collector may finalize ``__iter__`` in the client's background thread. A close
         # waits for that thread, so it cannot be called there.
         if not (is_client_needed or self._client.portal.is_current):
-            self._consumer._core.closing_rule.give_up(CLOSING_ADVICE)
+            self._consumer._core.closing_rule.end_with_warning(CLOSING_ADVICE)
             self._client.close()
 
     def __enter__(self) -> Self:

@@ -3,11 +3,14 @@
 Nobody asks for the record after them, so the close itself must show that they are finished. Where
 it cannot, they are delivered again. The first row that applies says which of them count::
 
-    a holder has failed, or the closer has           none
-    a loop over the consumer has the record          none, because a break may precede the work
-    a holder runs the close itself                   those that a loop over the batch has got past
-    the creator closes, and the holders have ended   the same, unless they have passed them on
-    any other close                                  none
+    a holder or the closer has failed       none
+    a loop over the consumer has them       none, because a break may precede the work
+    a holder closes                         those that a loop over the batch has got past
+    the creator closes after the holders    the same
+    any other close                         none
+
+The holder must run the close itself, with no other task or job still at the records. The creator
+needs a sign that the holders have done the work, and have not just returned the records.
 
 After a close that counts nothing, the reader's next read still does. But no read follows the end
 of the consumer's block or the close of its client, so these are *final*. If the run's first record
@@ -45,7 +48,7 @@ class ClosingRule:
         self._handled_at_creation = handled_traceback()
         #: Has a holder closed, and so left only what its loop has not got past?
         self._has_holder_closed = False
-        self._has_given_up = False
+        self._has_warned = False
         self._error: InvalidRequest | None = None
 
     @property
@@ -56,15 +59,18 @@ class ClosingRule:
 
     @property
     def _is_undecided(self) -> bool:
-        return self._cursor.has_unprocessed and not self._has_given_up
+        return self._cursor.has_unprocessed and not self._has_warned
 
     def apply(self, closer: Closer, *, is_final: bool, may_count: bool = True) -> None:
-        """Mark the finished records as processed, and give up those whose work has failed."""
+        """Mark the finished records as processed, and abandon those whose work has failed."""
         cursor, holders = self._cursor, self._cursor.holders
         if holders is None or not self._is_undecided:
             return
         if cursor.report_failed_holder(besides=closer.context):
-            cursor.abandon()
+            # A reader that survives the failure of its task or job would do so at every run.
+            has_caught_it = closer.context is holders.reader and not self._has_failed(closer)
+            if not (has_caught_it and cursor.is_at_first_record and self._commits_itself()):
+                cursor.abandon()
         elif not self._commits_itself():
             return
         elif self._has_failed(closer):
@@ -79,10 +85,10 @@ class ClosingRule:
         error, self._error = self._error, None
         return error
 
-    def give_up(self, advice: str = _ADVICE) -> None:
+    def end_with_warning(self, advice: str = _ADVICE) -> None:
         """Warn if records come again, and let no later close count them or raise an error."""
         if self._is_undecided and self._commits_itself():
-            self._has_given_up = True
+            self._has_warned = True
             text = "%s gets its last records again, because they may be unfinished. %s"
             log.warning(text, self._cursor.name, advice)
 
@@ -94,7 +100,7 @@ class ClosingRule:
         if closer.context in holders or closer.context is self._creator:
             if closer.is_exiting and self._cursor.is_at_first_record:
                 # This may be a signal handler's exit, so an error would be wrong.
-                self.give_up("If they are done, call commit() before sys.exit()")
+                self.end_with_warning("If they are done, call commit() before sys.exit()")
             self._cursor.abandon()
 
     def _count_finished(self, closer: Closer, holders: Holders) -> None:
@@ -130,7 +136,7 @@ class ClosingRule:
         elif self._has_holder_closed:
             cursor.abandon()  # the usual result of a break, which needs no warning
         else:
-            self.give_up()
+            self.end_with_warning()
 
     def _has_run_ended(self, closer: Closer, holders: Holders) -> bool:
         """Is this the normal end of a run, and no signal or shutdown in the middle of the work?"""
@@ -141,4 +147,6 @@ class ClosingRule:
             return True
         # The threads of AnyIO stay alive after the call that has returned the records.
         may_have_returned = all(isinstance(holder, ThreadCall) for holder in running)
-        return may_have_returned and closer.context is self._creator and not self._cursor.is_in_loop
+        batch = self._cursor.batch
+        is_looping = self._cursor.is_in_loop or (batch is not None and batch.is_in_loop)
+        return may_have_returned and closer.context is self._creator and not is_looping

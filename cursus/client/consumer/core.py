@@ -15,8 +15,12 @@ on record 41. The partition's ``fetch_offset`` is then 100, its ``position`` is 
 ``processed`` is 41, which is what an automatic commit stores.
 
 If the application now closes the consumer, record 41 may or may not be finished. So a close has two
-steps. A ``judge_`` method first decides that, in the task or thread that runs the close. A
-``finish_`` method then commits and leaves the group, in the event loop.
+steps. The first decides that, in the task or thread that runs the close. The second commits and
+leaves the group, in the event loop::
+
+    consumer.close()     judge_close          finish_close
+    end of the block     judge_block          finish_block -> finish_close
+    client.close()       judge_client_close   close        -> finish_close
 
 After a restart of the broker, a consumer continues at the next offset. It stops when it is closed,
 or after an error that no retry can solve (:mod:`cursus.client.consumer.read_errors` has the
@@ -27,6 +31,7 @@ Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisio
 
 import asyncio
 import atexit
+import logging
 from collections.abc import Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
@@ -60,22 +65,23 @@ from cursus.formats.arguments import read_seconds
 from cursus.host.system import call_after_fork
 from cursus.host.tasks import start_task
 
+log = logging.getLogger("cursus.client")
+
 #: Time limits for closing a consumer, which includes the last commit and leaving the group.
 #: The first limit is for a normal close. The second limit is for a close after Ctrl-C or a
 #: cancellation.
 _CLOSE_SECONDS: Final = 5.0
 _INTERRUPTED_SECONDS: Final = 2.0
 
-#: The closed consumers whose last records are still undecided.
-_awaiting_client_close: Final[WeakSet[ConsumerCore]] = WeakSet()
-call_after_fork(_awaiting_client_close.clear)
+#: The consumers that are running, or whose last records are still undecided.
+_registered: Final[WeakSet[ConsumerCore]] = WeakSet()
+call_after_fork(_registered.clear)
 
 
 @atexit.register
-def _warn_of_undecided_records() -> None:
-    """Speak for the clients that a program never closes."""
-    for core in _awaiting_client_close:
-        core.closing_rule.give_up()
+def _warn_of_unclosed_consumers() -> None:
+    for core in _registered:
+        core.warn_at_exit()
 
 
 class ConsumerCore:
@@ -92,6 +98,7 @@ class ConsumerCore:
             "consumer", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
         self._is_started = False
+        self._close_timeout: float | None = None
         self._shutdown_lock = asyncio.Lock()
         #: The tasks that commit offsets and look for new partitions.
         self._tasks: list[asyncio.Task[None]] = []
@@ -159,8 +166,9 @@ class ConsumerCore:
         if self._is_started or self._subscription.is_closed:
             return
         self._is_started = True
-        self._succeed_stuck_consumers()
+        self._take_over_from_closed_consumers()
         self.client.join(self)  # so that closing the client closes this consumer too
+        _registered.add(self)
         try:
             await self._start_parts()
         except BaseException:
@@ -170,18 +178,21 @@ class ConsumerCore:
         if self._subscription.is_closed:
             await self._shut_down(_CLOSE_SECONDS)
 
-    def _succeed_stuck_consumers(self) -> None:
-        """Take over the check for progress from closed consumers of this client and group.
+    def _take_over_from_closed_consumers(self) -> None:
+        """Relieve the closed consumers of this client and group, which wait for the client's close.
 
-        They wait for the client's close, but a scheduler can run its job for ever with one client.
+        A scheduler can run its job for ever with one client, so this consumer checks for progress.
         """
         for other in self.client.list_components():
             if not (isinstance(other, ConsumerCore) and other._subscription.is_closed):
                 continue
-            is_same_group = (other.group, other.topic) == (self.group, self.topic)
-            if is_same_group and (position := other.cursor.stuck_position) is not None:
+            if (other.group, other.topic) != (self.group, self.topic):
+                continue
+            if (position := other.cursor.stuck_position) is not None:
                 self._earlier_stops.add(position)
-                other._leave_client()
+            else:
+                other.closing_rule.end_with_warning()
+            other._leave_client()
 
     async def _start_parts(self) -> None:
         group = self.group_assignment
@@ -213,8 +224,9 @@ class ConsumerCore:
     async def wait_until_ready(self, reader: ExecutionContext, timeout: float | None) -> bool:
         """Wait until the cursor has records, and take none. Raises ``TimeoutError``.
 
-        Returns False if the consumer has ended. The blocking consumer runs only this wait in the
-        event loop, and then takes the records from the cursor in its own thread.
+        Returns False if the consumer has ended. After a close, it first commits what this read has
+        counted. The blocking consumer runs only this wait in the event loop, and then takes the
+        records from the cursor in its own thread.
         """
         self.affinity.check_call()
         if not self._subscription.is_closed:
@@ -229,14 +241,15 @@ class ConsumerCore:
                 text = f"no record of {self.topic} arrived in time; you can ask again"
                 raise TimeoutError(text) from None
         if self._subscription.is_closed:
-            # Commit what this read has counted. The program may end with its loop.
+            # The program may end with its loop, so the close must be complete.
             await self._commit_and_shut_down(None)
         return False
 
     async def _wait_for_page(self) -> bool:
         """Wait until the cursor has a page. Return False if the consumer has ended."""
         if not self._is_started:
-            raise ClientClosed("the consumer was not started", code="not_started")
+            text = "the consumer was not started; use it in a with block, or call start()"
+            raise ClientClosed(text, code="not_started")
         group = self.group_assignment
         while not self._subscription.is_closed:
             if self._error is not None:
@@ -296,6 +309,7 @@ class ConsumerCore:
         return TransactionLink(
             self._subscription,
             self.partitions,
+            self.cursor,
             self.group_assignment,
             self.affinity,
             self._batch_watch,
@@ -346,6 +360,8 @@ class ConsumerCore:
     async def _commit_and_shut_down(self, timeout: float | None) -> Mapping[int, int]:
         self._subscription.is_closed = True
         self._stop_delivering()
+        # The reader's next read and the end of its block keep to the limit of an earlier close.
+        timeout = self._close_timeout = self._close_timeout if timeout is None else timeout
         group = self.group_assignment
         if group is not None and timeout is None:
             try:
@@ -378,15 +394,22 @@ class ConsumerCore:
             if group is not None:
                 uncommitted = await group.committer.commit_until_deadline(timeout, deadline)
                 await group.membership.leave(deadline)
-            if self.closing_rule.needs_final_close:
-                _awaiting_client_close.add(self)
-            else:
+            if not self.closing_rule.needs_final_close:
                 self._leave_client()
         return uncommitted
 
     def _leave_client(self) -> None:
         self.client.leave(self)
-        _awaiting_client_close.discard(self)
+        _registered.discard(self)
+
+    def warn_at_exit(self) -> None:
+        """Say that records come again, because the program has not closed all that it should."""
+        has_uncommitted = any(it.position > it.committed for it in self.partitions.states.values())
+        if self._subscription.is_closed:
+            self.closing_rule.end_with_warning()
+        elif has_uncommitted and self._commits_itself():
+            text = "%s gets records again, because the program has not closed its consumer"
+            log.warning(text, self.cursor.name)
 
     # -- background tasks ------------------------------------------------------------------
 

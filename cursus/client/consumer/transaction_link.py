@@ -2,6 +2,7 @@
 
 from cursus.client.batch_watch import BatchWatch
 from cursus.client.consumer.assignment import GroupAssignment
+from cursus.client.consumer.cursor import Cursor
 from cursus.client.consumer.partitions import Partitions
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.errors import TransactionAborted
@@ -20,6 +21,7 @@ class TransactionLink:
         self,
         subscription: Subscription,
         partitions: Partitions,
+        cursor: Cursor,
         group: GroupAssignment,
         affinity: LoopAffinity,
         batch_watch: BatchWatch,
@@ -29,12 +31,37 @@ class TransactionLink:
         self.unanswered_commits = unanswered_commits
         self._subscription = subscription
         self._partitions = partitions
+        self._cursor = cursor
+        self._committer = group.committer
         self._membership = group.membership
         self._affinity = affinity
+        #: Where the consumer was when the transaction began, or got its last result.
+        self._position_at_work: tuple[int, int] | None = None
         # A change of the group fences every transaction, so a handover would only delay others.
         self._membership.handover_seconds = None
         if self._membership.hands_over:
             self.rejoin()
+
+    def note_work(self) -> None:
+        """Note that the transaction begins, or gets a result."""
+        self._position_at_work = self._find_position()
+
+    def _find_position(self) -> tuple[int, int] | None:
+        state = self._cursor.unprocessed_partition
+        return None if state is None else (state.partition, state.position)
+
+    async def prepare(self, name: str, deadline: float) -> None:
+        """Take back a record that may be unfinished, and wait for the process's producers.
+
+        A loop over the consumer may have been left inside the transaction. If no result has
+        followed its last record, that record can come again without any harm.
+        """
+        self._affinity.check_call()
+        position = self._find_position()
+        if self._cursor.is_in_loop and position not in (None, self._position_at_work):
+            self.batch_watch.note_left_record(name, position, self._cursor.is_at_first_record)
+            await self._partitions.redeliver()
+        await self._committer.confirm_manual(deadline)
 
     async def progress(self) -> Progress:
         """Return the offsets after the records that the application has received.

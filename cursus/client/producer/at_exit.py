@@ -52,6 +52,11 @@ def note_close(records: PendingRecords) -> None:
         _find_handler().errors.append(_describe_loss(records, count))
 
 
+def note_loss(lost: Exception) -> None:
+    """Note a loss that a ``with`` block cannot raise, because ``sys.exit(0)`` is leaving it."""
+    _find_handler().errors.append(str(lost))
+
+
 def _find_handler() -> _ExitHandler:
     for handler in _handlers:
         if handler.pid == os.getpid():

@@ -6,8 +6,10 @@ Source: docs/client.md, "When a record is processed".
 """
 
 import asyncio
+import signal
 import socket
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -213,6 +215,157 @@ def test_a_break_behind_a_filter_is_noticed_after_a_complete_pass(jobs):
         assert [record.offset for record in batch]
 
     assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
+def test_the_slower_of_two_concurrent_loops_decides(jobs):
+    async def program(consumer, work):
+        async def audit(batch):
+            for _record in batch:
+                await asyncio.sleep(0)
+
+        async def store(batch):
+            for record in batch:
+                if len(work.done) == 3:
+                    break
+                work(record)
+
+        batch = await consumer.get_many()
+        await asyncio.gather(audit(batch), store(batch))
+
+    assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
+def test_a_zip_with_the_results_of_a_complete_loop_holds_nothing_back(jobs):
+    def program(consumer, work):
+        batch = consumer.get_many(max_records=3)
+        sizes = [len(record.value) for record in batch]
+        for _size, record in zip(sizes, batch):  # noqa: B905
+            work(record)
+
+    assert jobs.run(program) == THREE_IN_EACH_RUN
+
+
+def test_a_transaction_notices_a_break_at_the_last_record_of_a_second_loop(jobs):
+    def program(group, work):
+        with sync.Consumer(jobs.observer, "t", group=group, commit=None) as consumer:
+            batch = consumer.get_many(max_records=3)
+            assert sum(len(record.value) for record in batch) == 3
+            with jobs.observer.transaction("second-loop", consumer=consumer):
+                for record in batch:
+                    if record.offset == 2:
+                        break
+                    work(record)
+
+    assert jobs.run_whole(program) == [Run([0, 1], committed=0, error="batch_mismatch")] * 2
+
+
+@pytest.mark.parametrize(
+    ("stop", "expected"),
+    [
+        ("before", THREE_IN_EACH_RUN),
+        ("after", THREE_IN_EACH_RUN),
+        ("at once", [Run([], committed=0, error="batch_mismatch")] * 2),
+    ],
+)
+def test_a_loop_over_the_consumer_that_is_left_inside_a_transaction(jobs, stop, expected):
+    def program(group, work):
+        with (
+            sync.Consumer(jobs.observer, "t", group=group, commit=None) as consumer,
+            jobs.observer.transaction("left-loop", consumer=consumer) as transaction,
+        ):
+            for record in consumer:
+                if stop == "at once" or len(work.done) == 3:
+                    break
+                transaction.put("left-loop", record.value)
+                work(record)
+                if stop == "after" and len(work.done) == 3:
+                    break
+
+    jobs.observer.create_topic("left-loop", 1)
+    assert jobs.run_whole(program) == expected
+
+
+def _fail_at_3(batch, work):
+    for record in batch:
+        if record.offset == 3:
+            raise WorkFailed
+        work(record)
+
+
+def test_a_reader_whose_job_always_fails_gets_an_error_and_can_skip_with_commit(jobs):
+    def program(consumer, work, skips=False):
+        with ThreadPoolExecutor(1) as pool:
+            for _ in range(20):
+                if not (batch := consumer.get_many(max_records=5)):
+                    break
+                if pool.submit(_fail_at_3, batch, work).exception() and skips:
+                    consumer.commit()
+
+    assert jobs.run(program) == [Run([0, 1, 2] * 4, committed=0, error="no_progress")] * 2
+    assert jobs.run(lambda consumer, work: program(consumer, work, skips=True)) == [
+        Run([0, 1, 2, 4, 5, 6, 7, 8, 9], committed=10),
+        Run([], committed=10),
+    ]
+
+
+def test_a_job_that_survives_the_failure_of_its_pool_job_gets_an_error(jobs):
+    def program(consumer, work):
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(_fail_at_3, consumer.get_many(), work).exception()
+
+    assert jobs.run(program) == [Run([0, 1, 2], committed=0, error="no_progress")] * 2
+
+
+def test_a_signal_handler_that_deletes_its_arguments_is_not_the_reader(jobs):
+    def program(consumer, work):
+        def stop(number, frame):
+            del number, frame
+            consumer.close()
+
+        consumer.get_many()
+        before = signal.signal(signal.SIGUSR1, stop)
+        try:
+            signal.raise_signal(signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+        raise WorkFailed
+
+    assert jobs.run(program) == [Run([], committed=0, error="WorkFailed")] * 2
+
+
+def test_a_shutdown_during_the_first_batch_of_a_thread_is_no_error(jobs):
+    def program(consumer, work):
+        def worker():
+            for _record in consumer.get_many():
+                is_busy.set()
+                may_end.wait()
+
+        is_busy = threading.Event()
+        threads.append(threading.Thread(target=worker))
+        threads[-1].start()
+        is_busy.wait()
+
+    threads, may_end = [], threading.Event()
+    try:
+        assert jobs.run(program) == [Run([], committed=0)] * 2
+    finally:
+        may_end.set()
+        for thread in threads:
+            thread.join()
+
+
+def test_a_client_that_stays_open_warns_of_a_repeat_at_the_next_job(jobs, caplog):
+    async def main():
+        async with Client(jobs.address) as client:
+            for _ in range(3):
+                consumer = Consumer(client, "t", group="shielded")
+                await consumer.start()
+                await consumer.get()
+                await consumer.get()
+                await asyncio.shield(consumer.close())
+            return caplog.text.count("gets its last records again"), len(client.list_components())
+
+    assert asyncio.run(main()) == (2, 1)
 
 
 def test_a_search_after_a_complete_loop_holds_nothing_back(jobs):

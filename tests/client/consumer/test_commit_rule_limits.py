@@ -250,6 +250,18 @@ print([record.offset for record in consumer.get_many(max_records=3)])
     assert jobs.observer.committed("at-exit", "t", 0) == 0
 
 
+@pytest.mark.slow
+def test_a_job_that_closes_nothing_repeats_its_records_with_a_warning(jobs):
+    script = f"""
+from cursus.client.sync import Client, Consumer
+consumer = Consumer(Client({jobs.address!r}), "t", group="unclosed", until="end", commit=60)
+consumer.start()
+print(len(list(consumer)))
+"""
+    ended = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert (ended.stdout, b"has not closed its consumer" in ended.stderr) == (b"10\n", True)
+
+
 # -- records that are lost --------------------------------------------------------------------
 
 RECORD_3_IS_LOST = [Run([0, 1, 2], committed=4), Run([4, 5, 6, 7, 8, 9], committed=10)]

@@ -128,6 +128,19 @@ asyncio.run(producer.put(topic, "x"))
     assert "await flush() before the event loop ends" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.parametrize(("code", "expected"), [(0, 120), (3, 3)])
+def test_an_exit_through_the_block_of_a_producer_does_not_hide_a_loss(outcome, code, expected):
+    program = f"""
+with sync.Client(address) as client, sync.Producer(client) as producer:
+    client.create_topic("gone", 1)
+    producer.send("gone", "first")
+    client.delete_topic("gone")
+    producer.put("gone", "second")
+    sys.exit({code})
+"""
+    assert outcome(program)[0] == expected
+
+
 def test_a_forked_child_leaves_the_records_to_its_parent(outcome):
     program = f"""{PUT}
 if not (child := os.fork()):

@@ -168,6 +168,69 @@ def test_an_error_that_a_send_or_a_delivery_has_raised_holds_nothing_back(served
     assert committed(client) == 100
 
 
+@pytest.mark.slow
+def test_an_automatic_commit_leaves_time_to_await_the_deliveries_of_a_batch(served, client):
+    async def main():
+        async with Client(served.address) as own, Producer(own) as producer:
+            await producer.send("out", "x")
+            await own.delete_topic("out")
+            async with bills(own, Consumer, commit=0.01) as consumer:
+                while await consumer.get_many(max_records=50):
+                    delivery = await producer.put("out", "x")
+                    await until(lambda: delivery.done)  # noqa: B023
+                    await asyncio.sleep(0.2)
+                    with pytest.raises(NotFound):
+                        await delivery
+
+    run(main())
+    assert committed(client) == 100
+
+
+def test_a_transaction_commits_no_offsets_past_a_lost_record_of_a_producer(client):
+    with (
+        suppress(RecordsLost),
+        sync.Producer(client) as producer,
+        bills(client, commit=None) as consumer,
+        client.transaction("worker", consumer=consumer) as transaction,
+    ):
+        transaction.put("out", consumer.get().value)
+        producer.put("otu", consumer.get().value)
+    assert (committed(client), stored(client)) == (0, 0)
+
+
+@pytest.mark.slow
+def test_a_commit_that_overtakes_an_automatic_one_causes_no_warning(served, client, caplog):
+    async def main():
+        async with (
+            Client(served.address) as own,
+            Producer(own, linger=5) as producer,
+            bills(own, Consumer, commit=0.001) as consumer,
+        ):
+            while await consumer.get_many(max_records=10):
+                await consumer.get_many(max_records=10)
+                await producer.put("out", "x")
+                await asyncio.sleep(0.06)
+                await producer.flush()
+                await consumer.commit()
+
+    run(main())
+    assert (committed(client), caplog.messages) == (100, [])
+
+
+@pytest.mark.slow
+def test_the_timeout_of_a_close_also_limits_the_next_read_and_the_block(served, client):
+    async def test(own, producer, proxy):
+        async with asyncio.timeout(20), bills(own, Consumer) as consumer:
+            async for _ in consumer:
+                proxy.stalled = True
+                await producer.put("out", "x")
+                await consumer.close(timeout=0.1)
+
+    with suppress(Unavailable):
+        with_slow_link(served, test)
+    assert committed(client) == 0
+
+
 # -- manual commits -----------------------------------------------------------------------------
 
 

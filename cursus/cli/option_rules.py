@@ -67,14 +67,15 @@ def check_options(context: click.Context, words: Sequence[str]) -> None:
     help_option = context.command.get_help_option(context)
     if help_option is not None and help_option.name in values_by_name:
         return
-    if problem := next(_find_problems(context.command, values_by_name, words), None):
+    if problem := next(_find_problems(context, values_by_name, words), None):
         context.fail(problem)
 
 
 def _find_problems(
-    command: click.Command, values_by_name: dict[str, Any], words: Sequence[str]
+    context: click.Context, values_by_name: dict[str, Any], words: Sequence[str]
 ) -> Iterator[str]:
-    options = [item for item in command.params if isinstance(item, click.Option)]
+    command = context.command
+    options = [item for item in command.get_params(context) if isinstance(item, click.Option)]
     flags = {flag for option in options for flag in (*option.opts, *option.secondary_opts)}
     typed = {
         item.human_readable_name
@@ -120,7 +121,8 @@ def _check_value(
     flag = option.opts[-1]
     if isinstance(value, str) and not value.strip() and option.type is not ANY_TEXT:
         yield f"the value of {flag} is empty; is a variable not set?"
-    if value in flags and f"{flag}={value}" not in words:
+    is_option = isinstance(value, str) and value.partition("=")[0] in flags
+    if is_option and f"{flag}={value}" not in words:
         yield (
             f"{flag} needs a value, but {value} is an option; "
             f"if that is the value, write {flag}={value}"

@@ -9,7 +9,7 @@ from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, print_result
 from cursus.cli.target import Target, acks_option, run_with_client, target_options
 from cursus.cli.typos import open_consumer
-lazy from cursus.client import Client, Consumer, Producer
+lazy from cursus.client import Client, Consumer, NotFound, Producer
 lazy from cursus.formats.record import MAX_RECORD_BYTES
 
 
@@ -127,15 +127,20 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
     """
 
     async def work(client: Client) -> None:
+        # Check before joining, which would create the group.
+        log_offsets = (await client.offsets(topic))[0]
+        try:
+            first = await client.committed(group, topic, 0)
+        except NotFound:
+            first = 0
+        first = max(first, log_offsets.earliest)
+        if count > (available := log_offsets.latest - first):
+            raise click.ClickException(
+                f"--count {count} would move group {group} beyond the end of {topic} "
+                f"partition 0. Pass at most {available}, or first run `cursus perf produce`"
+            )
         consumer = Consumer(client, topic, group=group, commit=None)
         async with open_consumer(consumer):
-            first = consumer.status()[0].committed
-            available = (await client.offsets(topic))[0].latest - first
-            if count > available:
-                raise click.ClickException(
-                    f"--count {count} would move group {group} beyond the end of {topic} "
-                    f"partition 0. Pass at most {available}, or first run `cursus perf produce`"
-                )
             started = time.perf_counter()
             for n in range(count):
                 await consumer.commit({0: first + n + 1})

@@ -108,7 +108,8 @@ def parse_flags(
     """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
     states: dict[str, bool] = {}
-    known_flags = {dashes + name for dashes in ("-", "--") for name in (*required_flags, *switches)}
+    names = (*required_flags, *switches, "h", "help")
+    known_flags = {dashes + name for dashes in ("-", "--") for name in names}
     rest = list(words)
     while rest:
         word = rest[0]
@@ -142,7 +143,7 @@ def _take_value(name: str, rest: list[str], known_flags: set[str]) -> str:
         raise UsageError(f"flag needs a value: --{name}")
     value = rest.pop(0)
     # With an unset variable, ``--archive-dir $dir --dry-run`` would move a topic to ./--dry-run.
-    if value in known_flags:
+    if value.partition("=")[0] in known_flags:
         raise UsageError(
             f"--{name} needs a value, but {value} is a flag; "
             f"if that is the value, write --{name}={value}"

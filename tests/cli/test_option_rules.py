@@ -57,6 +57,8 @@ def workplace(tmp_path, monkeypatch):
         ("produce '' --jsonl", "the value of TOPIC is empty"),
         ("replace --log-dir d --archive a --with ''", "the value of --with is empty"),
         ("consume t --group --commit", "--group needs a value, but --commit is an option"),
+        ("consume t --group --help", "--group needs a value, but --help is an option"),
+        ("consume t --group --until=end", "--group needs a value, but --until=end is an option"),
     ],
 )
 def test_cursus_refuses(cursus, line, message):
@@ -119,3 +121,9 @@ def list_commands(command):
 @pytest.mark.parametrize("group", [main, program.cli])
 def test_every_command_checks_its_options(group):
     assert [item.name for item in list_commands(group) if not isinstance(item, Command)] == []
+
+
+def test_a_space_is_a_key(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    assert cursus("produce", "t", "--key", " ", stdin=b"a\n").status == 0
+    assert cursus("consume", "t", "--until", "end", "--format", "{key}={value}").out == b" =a"

@@ -65,6 +65,13 @@ def test_a_position_that_the_topic_lacks_is_refused(broker, cursus, line, messag
     assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 0
 
 
+def test_a_refused_count_of_commits_creates_no_group(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    result = cursus("perf", "commit", "t", "--group", "new")
+    assert (result.status, "Pass at most 0," in result.err) == (1, True)
+    assert b"new" not in cursus("group", "list").out
+
+
 def test_a_read_to_the_end_leaves_out_partitions_that_end_before_its_offset(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "2")
     cursus("produce", "t", "--partition", "0", stdin=b"a\nb\nc\n")
@@ -91,6 +98,20 @@ def test_connection_settings_of_one_source_must_agree(
         monkeypatch.setenv(*assignment.split("="))
     result = cursus("ping", "--profile", "p")
     assert (result.status, message in result.err) == (2, True)
+
+
+def test_a_contradiction_that_is_overridden_does_not_count(tmp_path):
+    (tmp_path / "profiles.yaml").write_text("p: {token: t, token_file: f, tls: no, ca: ca}")
+    (token_file := tmp_path / "token").write_text("chosen")
+    token_file.chmod(0o600)
+    environment = {
+        "CURSUS_CONFIG": str(tmp_path / "profiles.yaml"),
+        "CURSUS_TOKEN": "t",
+        "CURSUS_TOKEN_FILE": "f",
+    }
+    options = {"token_file": str(token_file), "tls": False}
+    target = resolve_target(options, profile="p", timeout=1, environment=environment)
+    assert (target.token, target.tls) == ("chosen", False)
 
 
 @pytest.mark.parametrize(

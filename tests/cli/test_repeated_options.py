@@ -37,6 +37,8 @@ def test_an_option_can_be_repeated_with_its_value(broker, cursus):
         ("--archive-dir new --topic b", "--topic is given more than once"),
         ("--archive-dir new --dry-run -dry-run=false", "--dry-run is given more than once"),
         ("--archive-dir --dry-run", "--archive-dir needs a value, but --dry-run is a flag"),
+        ("--archive-dir --help", "but --help is a flag"),
+        ("--archive-dir --dry-run=true", "but --dry-run=true is a flag"),
     ],
 )
 def test_the_storage_tool_refuses_what_it_would_misread(words, message, tmp_path, capfd):

@@ -1,5 +1,9 @@
 """``cursus produce`` with files that an editor has saved."""
 
+import re
+import shlex
+import subprocess
+
 
 def test_empty_lines_are_skipped_but_counted(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
@@ -35,9 +39,9 @@ def test_a_line_without_the_separator_stops_the_command(broker, cursus):
     sent = cursus(*produce, stdin=b"a:1\n\n:2\nthree\nd:4\n")
     assert (sent.status, cursus(*read).out) == (1, b"a=1 =2 ")
     assert sent.err.splitlines() == [
-        "error: line 4 has no key separator. Give it a key, or begin it with the separator to send "
-        "it without one. The lines before it were sent, so continue at this line, for example "
-        "with `tail -n +4`",
+        "error: line 4 has no key separator, and the lines before it were sent. To send the rest, "
+        "pipe the input through `tail -n +4`, and add `--key KEY`, which gives that key to every "
+        "line without the separator. To send a line without a key, begin it with the separator",
         "2 accepted, 0 unknown, and nothing else was stored; the first record that the broker has "
         "not confirmed is line 4",
     ]
@@ -52,12 +56,15 @@ def test_a_fixed_key_is_for_the_lines_without_the_separator(broker, cursus):
     assert (sent.status, shown.out) == (0, b"a=1 K=two ")
 
 
-def test_the_file_of_a_line_without_the_separator_is_named(broker, cursus, tmp_path, monkeypatch):
+def test_the_advice_for_several_files_sends_the_rest(broker, cursus, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "first").write_text("a:1\nb:2\n")
-    (tmp_path / "second").write_text("c:3\nfour\n")
+    (tmp_path / "first").write_text("a:1\nb:2")
+    (tmp_path / "the second").write_text("c:3\nfour\ne:5\n")
     cursus("topic", "create", "t", "--partitions", "1")
-    sent = cursus("produce", "t", "--key-separator", ":", "-f", "first", "-f", "second")
-    assert "error: line 2 of second has no key separator" in sent.err
-    assert sent.err.endswith("is line 4\nthis number counts the lines of all files together\n")
-    assert cursus("consume", "t", "--until", "end").out == b"1\n2\n3\n"
+    produce = ("produce", "t", "--key-separator", ":")
+    sent = cursus(*produce, "-f", "first", "-f", "the second")
+    assert set(re.findall(r"line (\d+)", sent.err)) == {"4"}
+    command, option = re.findall("`(.*?)`", sent.err)
+    rest = subprocess.check_output(shlex.split(command))
+    assert cursus(*produce, *option.split(), stdin=rest).status == 0
+    assert cursus("consume", "t", "--until", "end").out == b"1\n2\n3\nfour\n5\n"

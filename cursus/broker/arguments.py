@@ -9,6 +9,7 @@ from typing import Any, Final
 from cursus.formats.arguments import (
     ArgumentError,
     argument_error,
+    is_unset,
     read_flag,
     read_integer,
     read_number,
@@ -22,11 +23,11 @@ from cursus.settings.keys import find_intended
 from cursus.settings.logs import LogSettings
 from cursus.settings.table import SETTINGS, ConfigError, parse_cleanup_policy
 
+_TOPIC_SWITCHES: Final = ("idempotent", "event_sourcing")
 _TOPIC_KEYS: Final = (
     "partitions",
     "replication_factor",
-    "idempotent",
-    "event_sourcing",
+    *_TOPIC_SWITCHES,
     *POLICY.members,
 )
 #: These limits delete data, so a number in a text is not converted. A broker refuses it too.
@@ -84,7 +85,7 @@ def read_setting(key: str, given: Any) -> Any:
 def _convert(key: str, given: Any) -> Any:
     """Return a value in the type of its setting."""
     if key in {"log_record_checksums", "event_sourcing"}:
-        return read_flag(key, given)
+        return read_flag(key, given, default=getattr(LogSettings(), key))
     if key == "log_cleanup_policy":
         with _as_argument_error(key):
             return parse_cleanup_policy(read_text(key, given) or SETTINGS[key].default)
@@ -131,14 +132,16 @@ def read_topic_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any
             similar = get_close_matches(str(key).lower(), _TOPIC_KEYS, 1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_TOPIC_KEYS)}"
             raise ArgumentError(f"{key!r} is not a setting of a topic; {advice}")
+        if key in _TOPIC_SWITCHES and is_unset(value):
+            continue  # the topic keeps its value, or gets that of ``topic_defaults``
         values[key] = _read_topic_setting(key, enum_text(value))
     return values
 
 
 def _read_topic_setting(key: str, given: Any) -> Any:
     """Return a value of the type that the manifest needs. Any other would prevent a startup."""
-    if key in {"idempotent", "event_sourcing"}:
-        return read_flag(key, given)
+    if key in _TOPIC_SWITCHES:
+        return read_flag(key, given, default=False)
     if key in ACCESS_LISTS:
         # A mapping such as {"alice": False} would admit all of its keys.
         if isinstance(given, str | bytes | Mapping) or not hasattr(given, "__iter__"):

@@ -37,6 +37,7 @@ from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
+from cursus.formats.arguments import read_flag
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.journal import Transaction, is_summarized
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -153,6 +154,7 @@ class BlockingRuntime:
         ``loop`` can be an event loop with a different clock. If ``upkeep`` is true, the regular
         maintenance runs while the loop runs. Raises the same errors as ``Runtime.start``.
         """
+        upkeep = read_flag("upkeep", upkeep, default=False)
         loop = loop or CallersLoop()
         try:
             start = Runtime.start(log_dir, settings, machine, door=inline_executor, upkeep=upkeep)

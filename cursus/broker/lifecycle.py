@@ -315,7 +315,7 @@ class Lifecycle:
         gets all of its partitions. With ``at_latest``, a new group begins at their ends.
         """
         group, topic = read_text("group", group), read_text("topic", topic)
-        at_latest = read_flag("at_latest", at_latest)
+        at_latest = read_flag("at_latest", at_latest, default=False)
         return await self._steps.run(
             partial(self.group_steps.register, group, topic, partition_count, at_latest)
         )

@@ -301,7 +301,7 @@ class Storage:
         result.
         """
         if type(idempotent) is not bool:
-            idempotent = read_flag("idempotent", idempotent)
+            idempotent = read_flag("idempotent", idempotent, default=False)
         if is_on_loop(self._loop, self._executor):
             return self._publish(self._partition(topic, partition), records, idempotent, fetched)
         return self._call_exclusively(

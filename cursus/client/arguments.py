@@ -117,7 +117,17 @@ def read_tls(tls: Any) -> ssl.SSLContext | None:
     )
 
 
-def read_credential(name: str, value: Any) -> str:
+def read_login(principal: Any, token: Any) -> tuple[str, str]:
+    """Return a principal and its token, or two empty texts for no login."""
+    principal, token = _read_credential("principal", principal), _read_credential("token", token)
+    if principal and not token:
+        raise ArgumentError("principal needs a token, which is missing or empty; pass both or none")
+    if token and not principal:
+        raise ArgumentError("token needs a principal, which is missing or empty; pass both or none")
+    return principal, token
+
+
+def _read_credential(name: str, value: Any) -> str:
     """Return a principal or a token. The error does not show the value."""
     if not isinstance(value, str | None):
         raise ArgumentError(f"{name} must be a str, not {type(value).__name__}")

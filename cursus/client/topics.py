@@ -15,7 +15,7 @@ from cursus.client.network.address import Address
 from cursus.client.network.requests import format_field
 from cursus.client.network.responses import Description, TopicDefinition
 from cursus.client.refusal_text import describe_refusal
-from cursus.formats.arguments import read_flag, read_integer
+from cursus.formats.arguments import is_unset, read_flag, read_integer
 from cursus.formats.metadata.topic_changes import (
     ACCESS_LISTS,
     Intent,
@@ -136,14 +136,16 @@ async def _define_in_two_steps(
 
 def _read_settings(settings: Mapping[str, object]) -> Mapping[str, Any]:
     """Return the settings that have a value, as a broker reads them. Raises ``ArgumentError``."""
-    given = {name: value for name, value in settings.items() if value is not None}
-    for name, value in given.items():
+    given: dict[str, Any] = {}
+    for name, value in settings.items():
+        if value is None or (name in _SWITCHES and is_unset(value)):
+            continue
         if name in ACCESS_LISTS:
             given[name] = read_names(name, value)
         elif name in _TEXT_SETTINGS:
             given[name] = format_field(value)
         elif name in _SWITCHES:
-            given[name] = read_flag(name, value)
+            given[name] = read_flag(name, value, default=False)
         else:
             given[name] = read_integer(name, value)
     return given

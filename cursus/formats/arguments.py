@@ -26,7 +26,7 @@ _FLAGS: Final = {
 }
 #: From these numbers on, a duration is more likely Kafka's milliseconds than seconds.
 _LIKELY_MILLISECONDS: Final = {
-    "linger": 1000,
+    "linger": 500,
     "heartbeat": 1000,
     "commit": 1000,
     "timeout": 5000,
@@ -82,9 +82,17 @@ def read_word(name: str, value: Any, words: Collection[str]) -> Any:
     raise argument_error(name, value, f"{', '.join(others)} or {last}" if others else last)
 
 
-def read_flag(name: str, value: Any, default: bool = False) -> bool:
-    """Return the meaning of a switch, or ``default`` for ``None`` and an empty text."""
-    if value is None or (isinstance(value, str) and not value):
+def is_unset(value: object) -> bool:
+    """Return whether a value is ``None`` or an empty text, as from a variable that is not set."""
+    return value is None or (isinstance(value, str) and not value)
+
+
+def read_flag(name: str, value: Any, *, default: bool) -> bool:
+    """Return the meaning of a switch, or ``default`` for ``None`` and an empty text.
+
+    ``default`` is required, because an unset value must not turn off what is on by default.
+    """
+    if is_unset(value):
         return default
     if not isinstance(flag := to_flag(value), bool):
         raise argument_error(name, value, "True or False")
@@ -156,6 +164,9 @@ def _is_number(value: object) -> bool:
 
 
 def _looks_like_milliseconds(name: str, number: float) -> bool:
+    if number < _LIKELY_MILLISECONDS.get(name, math.inf):
+        return False
+    if name == "linger":  # nobody lets a record wait for so many minutes
+        return math.isfinite(number)
     # Whole hours, and numbers such as 9999 or a million, are ways to say "practically never".
-    is_round = number % 500 == 0 and number % 3600 != 0
-    return is_round and _LIKELY_MILLISECONDS.get(name, math.inf) <= number < 1_000_000
+    return number % 100 == 0 and number % 3600 != 0 and number < 1_000_000

@@ -13,9 +13,10 @@ from cursus.official.config import (
     ConnectionConfig,
     connection_options,
     default_brokers,
+    read_config,
     read_fields,
 )
-from cursus.official.connecting import call_seconds, connect_sync, official_errors, require_config
+from cursus.official.connecting import call_seconds, connect_sync, official_errors
 from cursus.official.types import TopicCleanupPolicy
 
 
@@ -120,8 +121,7 @@ class AdminClient:
     """Creates, changes and deletes topics. Each call opens a new connection."""
 
     def __init__(self, config: AdminConfig | None = None) -> None:
-        self._config = AdminConfig() if config is None else config
-        require_config(self._config, AdminConfig)
+        self._config = AdminConfig() if config is None else read_config(config, AdminConfig)
 
     def _run_with_client[Result](self, work: Callable[[sync.Client], Result]) -> Result:
         config = self._config

@@ -26,13 +26,12 @@ from cursus.client import Assignment, CursusError, Record
 from cursus.client.consumer.options import OFFSET_ZERO, Start
 from cursus.client.contexts import Closer
 from cursus.client.sync import ConsumerOptions
-from cursus.formats.arguments import Seconds
+from cursus.formats.arguments import Seconds, read_word
 from cursus.formats.enum_names import enum_text
-from cursus.official.config import ConsumerConfig, require_group
+from cursus.official.config import ConsumerConfig, read_config, require_group
 from cursus.official.connecting import (
     connect,
     connect_arguments,
-    require_config,
     require_same_loop,
 )
 from cursus.official.errors import ConnectionError, ProtocolError, to_official_error
@@ -48,12 +47,10 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    reset = str(enum_text(config.auto_offset_reset) or "earliest")
-    if reset not in {"earliest", "latest", "error"}:
-        raise ValueError(f"auto_offset_reset {reset!r} is none of earliest, latest, error")
-    isolation = str(enum_text(config.isolation_level) or "read_uncommitted")
-    if isolation not in {"read_committed", "read_uncommitted"}:
-        raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
+    reset = enum_text(config.auto_offset_reset) or "earliest"
+    reset = read_word("auto_offset_reset", reset, ("earliest", "latest", "error"))
+    isolation = enum_text(config.isolation_level) or "read_uncommitted"
+    isolation = read_word("isolation_level", isolation, ("read_committed", "read_uncommitted"))
     interval = config.auto_commit_interval_s  # its name has the unit, so 5000 is not milliseconds
     options = ConsumerOptions(
         group=require_group(config),
@@ -105,8 +102,7 @@ class AsyncConsumer:
     """Reads text records from one topic as a member of a group."""
 
     def __init__(self, config: ConsumerConfig) -> None:
-        require_config(config, ConsumerConfig)
-        self._config = config
+        self._config = config = read_config(config, ConsumerConfig)
         self._options = consumer_options(config)
         self._client: client.Client | None = None
         self._consumer: client.Consumer | None = None

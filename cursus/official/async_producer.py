@@ -21,12 +21,11 @@ from typing import Self
 from cursus import client
 from cursus.client import CursusError
 from cursus.client.topics import create_if_missing
-from cursus.official.config import ProducerConfig
+from cursus.official.config import ProducerConfig, read_config
 from cursus.official.connecting import (
     connect,
     connect_arguments,
     may_close,
-    require_config,
     require_same_loop,
 )
 from cursus.official.errors import ProducerClosedError, to_official_error, to_send_error
@@ -38,11 +37,8 @@ class AsyncProducer:
     """Sends text records to one topic."""
 
     def __init__(self, config: ProducerConfig) -> None:
-        require_config(config, ProducerConfig)
-        self._config = config
+        self._config = config = read_config(config, ProducerConfig)
         self._bookkeeping = Bookkeeping(config, metrics=None)
-        # With a limit of 0, send() would wait forever.
-        self._bookkeeping.most = max(config.buffer_size, 1)
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None

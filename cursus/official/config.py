@@ -1,8 +1,9 @@
 """Configuration classes with the fields and defaults of the official client (``cursus-client``)."""
 
+import math
 import os
 from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from cursus.client.sync import ClientOptions
 from cursus.formats.arguments import (
@@ -11,6 +12,8 @@ from cursus.formats.arguments import (
     read_flag,
     read_integer,
     read_number,
+    read_word,
+    to_number,
 )
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.official.types import Acks, AutoOffsetReset, ConsumerMode, IsolationLevel, text_of
@@ -41,7 +44,7 @@ def default_brokers() -> list[str]:
 _COUNTS: Final = {
     "partitions": 1,
     "batch_size": 0,
-    "buffer_size": 0,
+    "buffer_size": 1,
     "commit_batch_size": 0,
     "max_retries": 0,
 }
@@ -51,6 +54,18 @@ _POSITIVE: Final = ("heartbeat_interval_ms", "timeout_ms", "request_timeout_ms")
 _UNUSED: Final = {"unused": True}
 
 
+def read_config[Config](config: object, kind: type[Config]) -> Config:
+    """Return a checked ``kind``. Any other object that has its fields is copied into one."""
+    if isinstance(config, kind):
+        read_fields(config, kind)  # the program may have assigned fields since it created it
+        return config
+    names = [item.name for item in fields(cast(Any, kind)) if item.metadata != _UNUSED]
+    if not all(hasattr(config, name) for name in names):
+        expected = f"a cursus.{kind.__name__}, or an object with all of its fields"
+        raise argument_error("config", config, expected)
+    return kind(**{name: getattr(config, name) for name in names})
+
+
 def read_fields(config: object, kind: Any) -> None:
     """Convert the switches and numbers of the dataclass ``kind``. Raises ``ArgumentError``."""
     for item in fields(kind):
@@ -58,7 +73,7 @@ def read_fields(config: object, kind: Any) -> None:
         if item.metadata == _UNUSED:
             continue
         if isinstance(item.default, bool):
-            setattr(config, name, read_flag(name, value))
+            setattr(config, name, read_flag(name, value, default=item.default))
         elif isinstance(item.default, int):
             setattr(config, name, read_amount(name, item.default if value is None else value))
         elif isinstance(item.default, float) and value is not None:  # None: no automatic commits
@@ -68,6 +83,8 @@ def read_fields(config: object, kind: Any) -> None:
 def read_amount(name: str, value: object) -> Any:
     """Return a count or a duration. Other clients take -1 for "no limit", so it is refused."""
     if name in _COUNTS:
+        if name != "partitions" and to_number(value) == math.inf:  # the other counts are limits
+            return math.inf
         return read_integer(name, value, minimum=_COUNTS[name])
     number = read_number(name, value)
     if number <= 0 and name in _POSITIVE:
@@ -179,9 +196,8 @@ def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfi
             "tls_key_path needs tls_cert_path, which enables TLS; pass the path of the "
             "certificate too, or remove tls_key_path to connect without encryption"
         )
-    compression = config.compression_type or "none"
-    if compression not in ("none", "gzip", "snappy", "lz4"):
-        raise argument_error("compression_type", compression, '"none", "gzip", "snappy" or "lz4"')
+    methods = ("none", "gzip", "snappy", "lz4")
+    compression = read_word("compression_type", config.compression_type or "none", methods)
     options = ClientOptions(
         compression=compression,
         principal=config.principal or "",

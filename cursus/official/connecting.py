@@ -27,7 +27,6 @@ from cursus.official.config import (
     ProducerConfig,
     connection_options,
     read_amount,
-    read_fields,
 )
 from cursus.official.errors import to_official_error
 
@@ -44,7 +43,7 @@ def total_backoff_seconds(max_retries: int, max_backoff_ms: int) -> float:
     The result is the sum of all delays. Each delay is twice as long as the previous delay.
     """
     delays_ms = [min(_FIRST_BACKOFF_MS << n, max_backoff_ms) for n in range(min(max_retries, 50))]
-    later_ms = (max_retries - 50) * max_backoff_ms if max_retries > 50 else 0
+    later_ms = (max_retries - 50) * max_backoff_ms if max_retries > 50 and max_backoff_ms else 0
     return max((sum(delays_ms) + later_ms) / 1000, 0.5)
 
 
@@ -52,14 +51,9 @@ def call_seconds(timeout_ms: int, max_retries: int, backoff_ms: int) -> float:
     """Return the time limit of a call: its timeout, or its retry delays if they take longer."""
     limit_ms = read_amount("timeout_ms", 5000 if timeout_ms is None else timeout_ms)
     retries = read_amount("max_retries", max_retries or 0)
-    return Seconds(max(limit_ms, retries * read_amount("backoff_ms", backoff_ms or 0)) / 1000)
-
-
-def require_config(config: object, kind: type) -> None:
-    """Refuse an address, a ``Client`` or the like in the place of a configuration."""
-    if not isinstance(config, kind):
-        raise argument_error("config", config, f"a cursus.{kind.__name__}")
-    read_fields(config, kind)  # the program may have assigned fields since it created the object
+    delay_ms = read_amount("backoff_ms", backoff_ms or 0)
+    delays_ms = retries * delay_ms if delay_ms else 0  # infinity times 0 is NaN
+    return Seconds(max(limit_ms, delays_ms) / 1000)
 
 
 def connect_arguments(
@@ -78,8 +72,9 @@ def _read_brokers(brokers: Sequence[str] | None) -> Sequence[str]:
     """Return the addresses to try. An empty value, as from an unset variable, is not localhost."""
     if brokers is None:
         return LOCAL
-    addresses = brokers.replace(",", " ").split() if isinstance(brokers, str) else list(brokers)
-    if not addresses or not all(addresses):
+    entries = brokers.replace(",", " ").split() if isinstance(brokers, str) else brokers
+    addresses = [entry for entry in entries if entry and str(entry).strip()]
+    if not addresses:
         raise argument_error("brokers", brokers, 'a list of addresses, such as ["localhost:9000"]')
     return addresses
 

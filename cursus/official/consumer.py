@@ -21,12 +21,11 @@ from cursus.official.async_consumer import (
     message,
     offset_metadata,
 )
-from cursus.official.config import ConsumerConfig
+from cursus.official.config import ConsumerConfig, read_config
 from cursus.official.connecting import (
     connect_arguments,
     connect_sync,
     official_errors,
-    require_config,
 )
 from cursus.official.metrics import ClientMetrics
 from cursus.official.types import Message, TransactionalOffsetMetadata
@@ -40,8 +39,7 @@ class Consumer:
     """
 
     def __init__(self, config: ConsumerConfig, metrics: ClientMetrics | None = None) -> None:
-        require_config(config, ConsumerConfig)
-        self._config = config
+        self._config = config = read_config(config, ConsumerConfig)
         self.metrics = metrics or ClientMetrics()
         self._options = consumer_options(config)
         self._options["on_rebalance"] = lambda _lost, _won: self.metrics.increment(

@@ -10,26 +10,28 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self
+from typing import Any, Literal, Self
 
 from cursus.client import CursusError, sync
+from cursus.client.arguments import read_acks
 from cursus.client.placement import cursus_client_partitioner
 from cursus.client.sync import ProducerOptions
 from cursus.client.topics import create_if_missing
 from cursus.formats.arguments import Seconds
 from cursus.formats.enum_names import enum_text
-from cursus.official.config import ProducerConfig
+from cursus.official.config import ProducerConfig, read_config
 from cursus.official.connecting import (
     connect_arguments,
     connect_sync,
-    require_config,
     total_backoff_seconds,
 )
 from cursus.official.errors import ProducerClosedError, to_official_error, to_send_error
 from cursus.official.metrics import ClientMetrics
 from cursus.official.types import Key, text_of
 
-_ACKS: Final[dict[str, Literal["0", "1", "all"]]] = {"0": "0", "1": "1", "-1": "all", "all": "all"}
+
+def _read_acks(config: ProducerConfig) -> Literal["0", "1", "all"]:
+    return read_acks(ProducerConfig.acks if config.acks is None else enum_text(config.acks))
 
 
 class Bookkeeping:
@@ -51,7 +53,7 @@ class Bookkeeping:
         self._partition_of = cursus_client_partitioner(config.partitions)
         #: The limit of unacknowledged records in each partition.
         self.most = config.buffer_size
-        self._counts_acks = str(enum_text(config.acks)) != "0"
+        self._counts_acks = _read_acks(config) != "0"
         self._round_robin = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
         #: The number of unacknowledged records of each partition.
@@ -111,9 +113,7 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    acks = _ACKS.get(str(enum_text(config.acks)))
-    if acks is None:
-        raise ValueError(f"acks {config.acks!r} is none of '0', '1', '-1'")
+    acks = _read_acks(config)
     if config.idempotent and acks != "all":
         raise ValueError("an idempotent producer needs acks=Acks.ALL")
     retry_seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
@@ -151,8 +151,7 @@ class Producer:
     """
 
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None = None) -> None:
-        require_config(config, ProducerConfig)
-        self._config = config
+        self._config = config = read_config(config, ProducerConfig)
         self._bookkeeping = Bookkeeping(config, metrics)
         options = producer_options(config)
         self._client = connect_sync(*connect_arguments(config))

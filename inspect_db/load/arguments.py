@@ -13,7 +13,7 @@ from cursus.formats.arguments import (
     argument_error,
     read_flag,
     read_integer,
-    to_word,
+    read_word,
 )
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.load import load_to_predict
@@ -35,12 +35,15 @@ def read_build_options(given: Mapping[str, Any]) -> BuildOptions:
         if (value := options.pop(name, None)) is not None:
             options[name] = read_integer(name, value, minimum=minimum)
     for name in ("hashes", "update", "force"):
-        options[name] = read_flag(name, given.get(name))
+        options[name] = read_flag(name, given.get(name), default=False)
     options["history"] = _read_paths("history", given.get("history"))
-    # Rows have the keys of records, so only the exact words ask for them.
-    options["records"] = records = to_word(given.get("records", "all"), ["none"])
-    if records not in ("all", "internal", "none"):
-        raise argument_error("records", records, '"all", "internal" or "none"')
+    # None is refused: it could mean "none" as well as the default, whose rows have the keys.
+    records = given.get("records", "all")
+    options["records"] = read_word("records", records, ("all", "internal", "none"))
+    if options["records"] == "none" and options.get("payload_bytes"):
+        raise ArgumentError(
+            'records="none" and payload_bytes cannot be used together; leave out one of them'
+        )
     return BuildOptions(**options)
 
 

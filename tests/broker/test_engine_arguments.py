@@ -34,6 +34,7 @@ def storage(tmp_path):
         ({"log_retention_hours": "-1"}, "log", "log_retention_hours", -1),
         ({"log_retention_hours": None}, "log", "log_retention_hours", -1),
         ({"log_record_checksums": "false"}, "log", "log_record_checksums", False),
+        ({"log_record_checksums": ""}, "log", "log_record_checksums", True),
         ({"log_cleanup_policy": "Compact, delete"}, "log", "log_cleanup_policy", "delete,compact"),
         ({"max.topics": "5"}, "startup", "max_topics", 5),
         ({"log_index_size_bytes": 2e6}, "startup", "index_bytes", 2_000_000),
@@ -121,6 +122,20 @@ def test_a_refused_start_creates_nothing(tmp_path, monkeypatch, log_dir, options
     with pytest.raises(ArgumentError, match=text):
         BlockingRuntime.start(log_dir, **options)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("unset", [None, ""])
+def test_an_unset_switch_is_its_default(tmp_path, unset):
+    async def has_upkeep():
+        async with await Runtime.start(tmp_path, upkeep=unset) as runtime:
+            return runtime.upkeep is not None
+
+    assert asyncio.run(has_upkeep())
+    settings = Settings(topic_defaults={"idempotent": True})
+    with BlockingRuntime.start(tmp_path, settings, upkeep=unset) as runtime:
+        assert runtime.upkeep is None
+        runtime.storage.create_topic("t", {"partitions": 1, "idempotent": unset})
+        assert runtime.storage.topics["t"].idempotent
 
 
 def test_converted_values_are_stored_so_that_the_engine_starts_again(tmp_path):

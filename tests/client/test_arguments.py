@@ -25,10 +25,11 @@ MEANINGS = [
     ("commit", {"commit": 0, "handover_timeout": 0}, 3),
     ("commit", {"commit": True}, 3),
     ("commit", {"heartbeat": timedelta(seconds=3000), "commit": 3600}, 3),
-    ("commit", {"commit": 1800, "handover_timeout": math.inf}, 3),
+    ("commit", {"commit": 999, "handover_timeout": math.inf}, 3),
     ("commit_offsets", {"offsets": {("three", 0): 2}}, 2),
     ("commit_offsets", {"offsets": {"0": np.int64(2)}}, 2),
     ("read", {"start": "EARLIEST", "reset": "none", "push": "false"}, ALL),
+    ("read", {"start": None, "reset": None}, ALL),
     ("read", {"start": "2"}, [2]),
     ("read", {"start": np.int64(2)}, [2]),
     ("read", {"start": {"0": "2"}}, [2]),
@@ -52,7 +53,7 @@ MEANINGS = [
     ("produce_async", {"topic": ("out",)}, 0),
     ("connect", {"timeout": "9", "refresh": "9", "reconnect_timeout": "inf"}, 1),
     ("connect", {"timeout": math.inf, "refresh": 9999}, 1),
-    ("connect", {"timeout": 86_400, "refresh": 5400}, 1),
+    ("connect", {"timeout": 86_400, "refresh": 7200}, 1),
     ("connect", {"compression": None, "tls": None, "principal": None, "token": None}, 1),
     ("connect", {"compression": "GZIP", "listed": 1}, 1),
     ("create", {"partitions": 2.0, "idempotent": 1, "retention_hours": "5"}, (2, True, 5)),
@@ -73,6 +74,10 @@ REFUSALS = [
         {"heartbeat": 3000},
         "pass 3 for 3000 ms, or timedelta(seconds=3000) for 50 minutes",
     ),
+    ("commit", {"heartbeat": 1200}, "pass 1.2 for 1200 ms"),
+    ("commit", {"commit": 1200}, "pass 1.2 for 1200 ms"),
+    ("produce", {"linger": 500}, "pass 0.5 for 500 ms"),
+    ("produce", {"linger": 750}, "pass 0.75 for 750 ms"),
     ("commit", {"heartbeat": 0}, "heartbeat must be more than 0 seconds"),
     ("commit", {"heartbeat": True}, "heartbeat must be a number of seconds"),
     ("commit", {"commit": "5000"}, "commit is in seconds"),
@@ -96,7 +101,6 @@ REFUSALS = [
     ("read", {"start": {0: 1.5}}, "start[0] must be"),
     ("read", {"start": {"three": 2}}, "each key of start must be"),
     ("read", {"reset": "newest"}, 'reset must be "earliest", "latest" or "error"'),
-    ("read", {"reset": None}, "reset must be"),
     ("read", {"until": True}, 'until must be "end" or None'),
     ("read", {"until": 0}, "until must be"),
     ("read", {"committed_only": "read_uncommitted"}, "committed_only must be True or False"),
@@ -119,6 +123,11 @@ REFUSALS = [
     ("produce", {"linger": -1}, "linger must be 0 seconds or more"),
     ("produce", {"batch_bytes": "1MB"}, "batch_bytes must be"),
     ("produce", {"partitioner": "round_robin"}, "partitioner must be"),
+    (
+        "produce",
+        {"partitioner": aio.cursus_client_partitioner},
+        "write partitioner=cursus_client_partitioner(N)",
+    ),
     ("produce", {"key": 7}, "key must be bytes or str, not int; pass str(key)"),
     ("produce", {"key": 0}, "key must be bytes or str"),
     ("produce", {"topic": ["out", "three"]}, "topic must be one name"),
@@ -133,6 +142,8 @@ REFUSALS = [
     ("connect", {"tls": {}}, "tls must be"),
     ("connect", {"tls": ("cert.pem", "key.pem")}, "tls must be"),
     ("connect", {"principal": "hr", "token": 7}, "token must be a str, not int"),
+    ("connect", {"principal": "hr"}, "principal needs a token"),
+    ("connect", {"principal": "", "token": "secret"}, "token needs a principal"),
     ("connect", {"listed": 2}, "address must be"),
     ("pass_address", {"kind": Producer}, "client must be"),
     ("pass_address", {"kind": aio.Producer}, "client must be"),
@@ -283,6 +294,29 @@ def test_a_failed_request_names_its_cause(calls, call, options, kind, text):
 def test_only_a_plain_no_turns_committed_only_off(value, expected):
     consumer = aio.Consumer(aio.Client("127.0.0.1:1"), "three", committed_only=value)
     assert consumer._core._options.committed_only is expected
+
+
+@pytest.mark.parametrize("unset", [None, ""])
+def test_an_unset_switch_of_a_producer_is_its_default(unset):
+    producer = aio.Producer(aio.Client("127.0.0.1:1"), idempotent=unset)
+    assert producer._sender_context.idempotent
+
+
+@pytest.mark.parametrize("unset", [None, ""])
+def test_an_unset_switch_leaves_a_topic_as_it_is(calls, unset):
+    calls.client.create_topic(topic := next(calls.names), 1, idempotent=True)
+    assert calls.client.create_topic(topic, idempotent=unset).idempotent
+
+
+@pytest.mark.parametrize("kind", [Client, aio.Client])
+@pytest.mark.parametrize(
+    "address",
+    ["tcp://127.0.0.1:1", "ann:secret@127.0.0.1:1", "127.0.0.1:1,127.0.0.1:2", "127.0.0.1:1/t"],
+)
+def test_a_url_or_a_list_is_no_address(kind, address):
+    with pytest.raises(ArgumentError, match="address must be one host and port") as error:
+        kind(address)
+    assert "secret" not in str(error.value)
 
 
 def test_a_deadline_that_has_passed_is_a_timeout(calls):

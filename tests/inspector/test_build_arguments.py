@@ -23,7 +23,7 @@ def log_dir(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "verdict"),
     [
-        ({"config": "broker.yaml", "jobs": "1", "payload_bytes": "9"}, "refuses"),
+        ({"config": "broker.yaml", "jobs": "1", "payload_bytes": "9", "records": "ALL"}, "refuses"),
         ({"as_of": datetime(2030, 1, 1, tzinfo=UTC), "hashes": "false"}, "starts_clean"),
     ],
 )
@@ -46,11 +46,17 @@ def test_a_clear_option_applies(log_dir, caplog, options, verdict):
         ("jobs", -1, "must be a whole number from 1"),
         ("payload_bytes", -1, "must be a whole number from 0"),
         ("payload_bytes", True, "must be a whole number from 0"),
-        ("records", "ALL", 'must be "all", "internal" or "none"'),
+        ("records", "some", 'must be "all", "internal" or "none"'),
         ("records", True, 'must be "all", "internal" or "none"'),
     ],
 )
 def test_an_unclear_option_raises(tmp_path, name, value, text):
     with pytest.raises(ArgumentError, match=f"^{name} .*{text}"):
         inspect_db.build(tmp_path, tmp_path / "logs.db", **{name: value})
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_payloads_need_records(tmp_path):
+    with pytest.raises(ArgumentError, match='records="none" and payload_bytes cannot'):
+        inspect_db.build(tmp_path, tmp_path / "logs.db", records="none", payload_bytes=100)
     assert list(tmp_path.iterdir()) == []

@@ -1,6 +1,8 @@
 """An argument of the cursus-client classes means one thing, or raises before any effect."""
 
+import math
 import uuid
+from collections import namedtuple
 
 import pytest
 from server.running import RunningBroker
@@ -24,6 +26,9 @@ def address(tmp_path_factory):
         {"linger_ms": "1", "idempotent": "false", "partitions": 2.0},
         {"linger_ms": 1_000_000, "write_timeout_ms": 4_999_300},
         {"batch_size": None, "principal": "", "auth_token": None},
+        {"compression_type": "GZIP", "acks": "ALL"},
+        {"max_retries": math.inf, "buffer_size": math.inf, "batch_size": math.inf},
+        {"max_retries": math.inf, "max_backoff_ms": 0},
         {"max_inflight_requests": 1, "command_timeout_ms": "unused"},
     ],
 )
@@ -44,6 +49,8 @@ def test_a_producer_takes_clear_and_unused_settings_silently(address, caplog, op
         ({"idempotent": "never"}, "idempotent must be True or False"),
         ({"partitions": 2.5}, "partitions must be a whole number from 1"),
         ({"partitions": 0}, "partitions must be a whole number from 1"),
+        ({"buffer_size": 0}, "buffer_size must be a whole number from 1"),
+        ({"acks": "many"}, "acks must be"),
         ({"max_retries": -1}, "max_retries must be a whole number from 0"),
         ({"flush_timeout_ms": "30s"}, "flush_timeout_ms must be a number"),
         ({"write_timeout_ms": -1}, "write_timeout_ms must be 0 or more"),
@@ -91,6 +98,31 @@ def test_empty_brokers_do_not_mean_the_default(address, monkeypatch, brokers):
     monkeypatch.setenv("CURSUS_BROKER", address)
     with pytest.raises(ArgumentError, match="brokers must be a list of addresses"):
         cursus.OffsetClient(brokers).list_offsets("t")
+
+
+def test_an_empty_entry_among_the_brokers_is_skipped(address):
+    client = cursus.OffsetClient(f",{address}, ".split(","), max_retries=math.inf)
+    assert len(client.list_offsets("t")) == 2
+
+
+def test_any_object_with_all_fields_is_a_configuration(address):
+    def imitate(config, **changes):
+        return namedtuple("Settings", vars(config))(**vars(config) | changes)
+
+    admin = cursus.AdminClient(imitate(AdminConfig([address])))
+    admin.create_topic("ducks", cursus.TopicDefinitionPatch(partitions=1))
+    with cursus.Producer(imitate(ProducerConfig("ducks", [address]), linger_ms="1")) as producer:
+        producer.send("a")
+    with cursus.Consumer(imitate(ConsumerConfig("ducks", [address], "ducks"))) as consumer:
+        assert next(iter(consumer)).payload == "a"
+
+
+def test_the_words_of_a_consumer_take_any_case(address):
+    with cursus.Producer(ProducerConfig("t", [address])) as producer:
+        producer.send("a")
+    words = {"auto_offset_reset": "EARLIEST", "isolation_level": "READ_COMMITTED"}
+    with cursus.Consumer(ConsumerConfig("t", [address], "loud", **words)) as consumer:
+        assert next(iter(consumer)).payload == "a"
 
 
 def test_a_missing_partition_is_not_an_empty_list(address):

@@ -76,7 +76,7 @@ def read_options(
         until_end=_read_until(until),
         reset=_read_reset(reset),
         committed_only=read_flag("committed_only", committed_only, default=True),
-        push=read_flag("push", push),
+        push=read_flag("push", push, default=False),
         commit=_read_commit(commit),
         heartbeat=read_duration("heartbeat", heartbeat, 3.0, positive=True),
         on_rebalance=_read_on_rebalance(on_rebalance),
@@ -139,6 +139,8 @@ def _read_until(until: Any) -> bool:
 
 
 def _read_reset(reset: Any) -> Any:
+    if reset is None:
+        return "earliest"
     if to_word(reset, ["none"]) == "none":  # Kafka's name
         return "error"
     return read_word("reset", reset, ("earliest", "latest", "error"))

@@ -19,6 +19,7 @@ import msgspec
 
 from cursus.client.errors import AuthenticationFailed, ConnectionFailed
 from cursus.client.network.connection import BrokerConnection
+from cursus.formats.arguments import ArgumentError
 from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
@@ -57,14 +58,19 @@ class Address(msgspec.Struct, frozen=True):
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Parse ``host``, ``host:port`` or ``[::1]:port``. Raises ``ValueError``."""
+    """Parse ``host``, ``host:port`` or ``[::1]:port``. Raises ``ArgumentError``."""
+    if any(character in text for character in "/@,"):
+        raise ArgumentError(  # without the text, because a URL may contain a token
+            "the address must be one host and port, such as localhost:9000, and not a URL or a "
+            "list; leave out a scheme such as tcp://, a login and a path"
+        )
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.startswith("[")):
         host = text
         port = str(DEFAULT_PORT)
     host = host.strip("[]")
     if not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ValueError(f"{text!r} is not an address such as localhost:9000")
+        raise ArgumentError(f"{text!r} is not an address such as localhost:9000")
     return host, int(port)
 
 

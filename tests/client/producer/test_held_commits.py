@@ -139,13 +139,23 @@ def test_a_bridge_commits_only_what_the_other_broker_has_stored(client, other_br
         assert committed(client) == 40
 
 
-@pytest.mark.parametrize("options", [{}, {"hold_commits": False}, {"acks": "0"}], ids=str)
-def test_a_metrics_producer_holds_commits_unless_it_opts_out(client, options):
+@pytest.mark.parametrize(
+    ("options", "offset"),
+    [
+        ({}, 0),
+        ({"hold_commits": None}, 0),
+        ({"hold_commits": ""}, 0),
+        ({"hold_commits": False}, 100),
+        ({"acks": "0"}, 100),
+    ],
+    ids=str,
+)
+def test_a_metrics_producer_holds_commits_unless_it_opts_out(client, options, offset):
     metrics = sync.Producer(client, **options)
     with suppress(RecordsLost), bills(client) as consumer:
         for _ in consumer:
             metrics.put("no-metrics", "1")
-    assert committed(client) == (100 if options else 0)
+    assert committed(client) == offset
     with pytest.raises(RecordsLost):
         metrics.close()
 

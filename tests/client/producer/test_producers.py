@@ -142,7 +142,7 @@ def test_a_put_that_is_cancelled_after_it_got_its_place_sends_nothing(served, cl
 
 @contextmanager
 def producer_with_full_buffer(kind, client):
-    producer = producer_of(kind, client, buffer_bytes=3000, linger=600, timeout=1)
+    producer = producer_of(kind, client, buffer_bytes=3000, linger=400, timeout=1)
     for number in range(3):
         producer.put("t", str(number).ljust(1000))
     yield producer

@@ -17,7 +17,7 @@ def test_a_wrong_token_is_a_protocol_error(tmp_path):
     with Broker(tmp_path, enable_sasl=True, sasl_users=[user]) as broker:
         brokers = [broker.address]
         producing = cursus.ProducerConfig("t", brokers=brokers, **login)
-        consuming = cursus.ConsumerConfig("t", brokers=brokers, **login)
+        consuming = cursus.ConsumerConfig("t", brokers=brokers, group_id="g", **login)
         store = (broker.address, "t", "id")
         for call in (
             lambda: cursus.Producer(producing),

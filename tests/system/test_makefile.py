@@ -51,7 +51,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
 @pytest.mark.parametrize(
     ("target", "parts", "ending"),
     [
-        ("campaigns SEED=7", 29, "--campaign-seed 248625622"),
+        ("campaigns SEED=7", 30, "--campaign-seed 248625622"),
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
         ("incidents JOBS=4", 8, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
@@ -61,7 +61,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
         ("simulate BANK=1 SEED=7", 1, "--bank --from 1000 --seeds 10000 --jobs 2 --seed 7)"),
         ("simulate ENGINE=1 SEEDS=5 FROM=9", 1, "--seeds 5 --from 9)"),
         ("simulate BACKUPS=1 MINUTES=5", 1, "--minutes 5)"),
-        ("programs PROGRAMS=250 SEED=7", 1, "--programs 250 --seed 7)"),
+        ("programs PROGRAMS=250 SEED=7", 2, "--programs 250 --seed 7)"),
         ("soak", 2, "soak.campaign --minutes 15)"),
         ("soak MINUTES=5", 1, "test_beside_a_broker.py -s --minutes 60 --minutes 5"),
         ("busy", 2, "--restores 20 --readers 18)"),

@@ -119,6 +119,7 @@ def test_an_equal_record_at_the_same_offset_does_not_hide_a_shift(site):
     site.run("systemctl start cursus")
     with applications(site) as apps:
         wait_for(lambda: all(app.errors for app in apps))
+        wait_for(lambda: all(it.client.committed(it.group, "first", 0) == 4 for it in apps))
         recover(site)
         for app in apps:
             assert isinstance(app.loop.exception(60), NotFound)

@@ -23,7 +23,9 @@ def order(client, first, end):
 
 def bill(client, most):
     with Consumer(client, "orders", group="billing", until="end") as records:
-        return [record.value.decode() for record in islice(records, most)]
+        billed = [record.value.decode() for record in islice(records, most)]
+        records.commit()
+    return billed
 
 
 def read(client):

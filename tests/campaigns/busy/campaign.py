@@ -88,7 +88,7 @@ def check_accident(site, seed, name):
             verdict = site.read_json(f"inspect-db verdict data --strict --json {CONFIG}", [4, 5])
             found = {it["code"] for it in verdict["findings"]}
             require(not codes or codes & found, found)
-            site.run(f"{NIGHT} --keep 1", [1])
+            site.run(NIGHT.replace("--keep 2", "--keep 1"), [1])
             backups = site.list_backups()
             require(backups[0] == good and backups[1].endswith(".suspect"), backups)
 

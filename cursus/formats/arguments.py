@@ -166,7 +166,5 @@ def _is_number(value: object) -> bool:
 def _looks_like_milliseconds(name: str, number: float) -> bool:
     if number < _LIKELY_MILLISECONDS.get(name, math.inf):
         return False
-    if name == "linger":  # nobody lets a record wait for so many minutes
-        return math.isfinite(number)
     # Whole hours, and numbers such as 9999 or a million, are ways to say "practically never".
     return number % 100 == 0 and number % 3600 != 0 and number < 1_000_000

@@ -77,7 +77,7 @@ REFUSALS = [
     ("commit", {"heartbeat": 1200}, "pass 1.2 for 1200 ms"),
     ("commit", {"commit": 1200}, "pass 1.2 for 1200 ms"),
     ("produce", {"linger": 500}, "pass 0.5 for 500 ms"),
-    ("produce", {"linger": 750}, "pass 0.75 for 750 ms"),
+    ("produce", {"linger": 700}, "pass 0.7 for 700 ms"),
     ("commit", {"heartbeat": 0}, "heartbeat must be more than 0 seconds"),
     ("commit", {"heartbeat": True}, "heartbeat must be a number of seconds"),
     ("commit", {"commit": "5000"}, "commit is in seconds"),

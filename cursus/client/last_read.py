@@ -25,10 +25,11 @@ log = logging.getLogger("cursus.client")
 class Holders:
     """The holders of the records of one read. ``reader`` has made that read."""
 
-    __slots__ = ("_cancellations", "reader")
+    __slots__ = ("_cancellations", "is_failure_logged", "reader")
 
     def __init__(self, reader: ExecutionContext) -> None:
         self.reader = reader
+        self.is_failure_logged = False
         #: How often each holder had been cancelled before it got the records. Other threads add to
         #: this dictionary, so a loop over it needs a copy.
         self._cancellations = {reader: _count_cancellations(reader)}

@@ -148,7 +148,7 @@ async def the_reader_is_still_at_work(consumer):
     worker.cancel()
 
 
-@program(WARNED)
+@program(Outcome(committed=0, warnings=1, error="no_progress"))
 async def another_task_fails_in_its_loop_over_the_batch(consumer):
     async def process(batch):
         for record in batch:

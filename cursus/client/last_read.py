@@ -176,6 +176,11 @@ class RecordBatch(list[Record]):
         """Has there been a loop, and have the followed ones reached the end?"""
         return self._loop_kind is not None and not self._open_loops
 
+    @property
+    def is_worked_on(self) -> bool:
+        """Has there been a ``for`` statement or a complete loop, and not just a search?"""
+        return self._loop_kind == "statement" or self.is_complete
+
     def list_unfinished(self, *, counts_current: bool) -> list[Record]:
         """Return the records that a loop has not got past. Without a loop, there are none."""
         remaining = max(map(length_hint, self._open_loops[:]), default=None)

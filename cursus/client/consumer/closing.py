@@ -54,8 +54,12 @@ class ClosingRule:
     @property
     def needs_final_close(self) -> bool:
         """May a final close still have to raise an error, or to warn?"""
-        is_usual_break = self._has_holder_closed and not self._cursor.is_at_first_record
-        return self._is_undecided and self._commits_itself() and not is_usual_break
+        return self._is_undecided and self._commits_itself() and not self._is_usual_break
+
+    @property
+    def _is_usual_break(self) -> bool:
+        """Has a holder left its loop after some progress? That needs no warning."""
+        return self._has_holder_closed and not self._cursor.is_at_first_record
 
     @property
     def _is_undecided(self) -> bool:
@@ -133,8 +137,8 @@ class ClosingRule:
                 "work on it is done, or abandon() if it is not"
             )
             self._error = InvalidRequest(text, code="no_progress")
-        elif self._has_holder_closed:
-            cursor.abandon()  # the usual result of a break, which needs no warning
+        elif self._is_usual_break:
+            cursor.abandon()
         else:
             self.end_with_warning()
 
@@ -143,7 +147,7 @@ class ClosingRule:
         if closer.context is None or self._has_failed(closer):
             return False
         running = holders.list_running()
-        if closer.context in holders or not running:
+        if closer.context in holders or self._has_holder_closed or not running:
             return True
         # The threads of AnyIO stay alive after the call that has returned the records.
         may_have_returned = all(isinstance(holder, ThreadCall) for holder in running)

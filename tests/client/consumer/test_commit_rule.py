@@ -316,6 +316,31 @@ def test_a_job_that_survives_the_failure_of_its_pool_job_gets_an_error(jobs):
     assert jobs.run(program) == [Run([0, 1, 2], committed=0, error="no_progress")] * 2
 
 
+def test_a_close_in_the_first_record_is_an_error_whoever_closes_the_client(jobs):
+    def program(client, consumer, work):
+        for record in consumer.get_many():
+            work(record)
+            consumer.close()
+            break
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(client.close).result()
+
+    assert jobs.run_without_blocks(program) == [Run([0], committed=0, error="no_progress")] * 2
+
+
+def test_a_task_that_leaves_the_batch_of_a_job_has_finished_the_earlier_records(jobs):
+    async def program(consumer, work):
+        async def worker():
+            for record in await asyncio.to_thread(consumer.get_many):
+                if len(work.done) == 3:
+                    return
+                work(record)
+
+        await asyncio.create_task(worker())
+
+    assert jobs.run_in_loop(program) == THREE_IN_EACH_RUN
+
+
 def test_a_signal_handler_that_deletes_its_arguments_is_not_the_reader(jobs):
     def program(consumer, work):
         def stop(number, frame):

@@ -6,6 +6,7 @@ The program's arguments are the member's name, and the number of the record that
 import itertools
 import os
 import sys
+from contextlib import contextmanager
 
 _begun_records = itertools.count(1)
 
@@ -33,6 +34,15 @@ def is_due() -> bool:
 
 def finish(record) -> None:
     note(f"finished {record.value.decode()}")
+
+
+@contextmanager
+def note_and_suppress(kind: type[Exception]):
+    """Catch an error of the client. A run that commits nothing after it has not been silent."""
+    try:
+        yield
+    except kind:
+        note(f"caught {kind.__name__}")
 
 
 def note_error(error: BaseException) -> None:

@@ -111,7 +111,8 @@ class Ledger:
         has_accident = run.is_interrupted and shape.interruption not in STOPS
         # A program that leaves its loop before its own commit() has chosen to commit nothing.
         skips_commit = run.is_interrupted and shape.commits == "each read"
-        if progress or run.errors or has_accident or skips_commit or not run.finished:
+        has_raised = run.errors or "ledger: caught" in run.output
+        if progress or has_raised or has_accident or skips_commit or not run.finished:
             return
         # A limit: such a close looks like a signal in the middle of the work, so it only warns.
         closes_elsewhere = shape.close_through == "atexit" or (

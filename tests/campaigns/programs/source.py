@@ -207,7 +207,7 @@ def _add_commit(shape: Shape, work: str) -> str:
     if shape.interruption == "abort":
         transaction = _nest("with suppress(app.WorkError):", transaction)
     if shape.members > 1:
-        transaction = _nest("with suppress(TransactionAborted):", transaction)
+        transaction = _nest("with app.note_and_suppress(TransactionAborted):", transaction)
     return transaction
 
 

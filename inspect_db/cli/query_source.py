@@ -14,7 +14,7 @@ import apsw
 from inspect_db.cli.output import print_message
 from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
-from inspect_db.sql.notes.causes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
+from inspect_db.sql.notes.payloads import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import AnyQuery, open_for_queries
 lazy from inspect_db import sources
 lazy from inspect_db.load import BuildError, BuildOptions, build

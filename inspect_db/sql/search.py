@@ -40,7 +40,7 @@ from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql import checks, name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
-from inspect_db.sql.notes import causes
+from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.payload_scan import JOURNAL, LOGS, Chunk, ChunkReader, TextFilter
 from inspect_db.sql.python_values import CollectionText, NumberText
 from inspect_db.values import SqlName, SqlValue, from_name, name_bytes, to_sql_name
@@ -371,7 +371,7 @@ class _Search:
         if chunks.reader is None:
             yield from filter(
                 None,
-                [causes.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
+                [payloads.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
             )
         for file_id, count in list(self._unsearched_counts.items())[:_MAX_LISTED_FILES]:
             error = self._read_errors[file_id]

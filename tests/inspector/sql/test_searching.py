@@ -23,7 +23,7 @@ from inspect_db.cli.program import cli
 from inspect_db.datasette import server
 from inspect_db.failure import Failure
 from inspect_db.sql import catalogue, search
-from inspect_db.sql.notes.causes import reads_payloads
+from inspect_db.sql.notes.payloads import reads_payloads
 from inspect_db.sql.session import open_for_queries
 
 FRONT_ENDS = ("command", "shell", "python", "browser")

@@ -10,9 +10,10 @@ from only a part of a log directory (its ``coverage`` says which part), or becau
 be read or decoded (a ``Gap``).
 """
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from typing import Any, Final
 
@@ -117,7 +118,11 @@ def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:
     """Write a Parquet file in row groups of about :data:`GROUP_BYTES`. Return the row count."""
     count = size = 0
     buffered = []
-    with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
+    with (
+        # An export has the data of a broker, and its directory can be open to other accounts.
+        open(path, "wb", opener=partial(os.open, mode=0o600)) as file,
+        pq.ParquetWriter(file, schema, compression="zstd") as writer,
+    ):
         for batch in batches:
             buffered.append(batch)
             count += batch.num_rows

@@ -230,3 +230,20 @@ def test_without_the_extra_the_commands_say_how_to_install_it(module, words, cap
     monkeypatch.setitem(sys.modules, module, None)
     code, _, err = run_inspector(capsys, *words)
     assert (code, "pip install '/path/to/clone[serve,fleet]'" in err) == (1, True)
+
+
+def test_an_export_into_an_open_directory_is_closed_to_other_accounts(tmp_path, capsys):
+    folder = tmp_path / "open"
+    folder.mkdir()
+    folder.chmod(0o755)
+    umask = os.umask(0o022)
+    try:
+        code, _, err = run_inspector(capsys, "export", help_.database_of(HEALTHY), "-o", folder)
+    finally:
+        os.umask(umask)
+    assert code == 0, err
+    written = [path for path in folder.rglob("*") if path.name != ".lock"]  # that file is empty
+    assert {(path.suffix, path.stat().st_mode & 0o777) for path in written} == {
+        ("", 0o700),
+        (".parquet", 0o600),
+    }

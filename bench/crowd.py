@@ -38,7 +38,7 @@ HOSTILE: Final = (
 @contextmanager
 def served(database: Path, log_dir: Path) -> Iterator[tuple[str, int]]:
     """Run ``inspect-db serve``, and return its address and process ID."""
-    words = ["serve", str(database), "--evidence", str(log_dir), "--port", "0"]
+    words = ["serve", str(database), "--evidence", str(log_dir), "--port", "0", "--no-token"]
     command = [sys.executable, "-m", "inspect_db", *words]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
@@ -56,7 +56,7 @@ async def _get(address: str, path: str) -> tuple[int, int]:
     host, port = address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
-        writer.write(f"GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n".encode())
+        writer.write(f"GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n".encode())
         status = int((await reader.readline()).split()[1])
         size = 0
         while data := await reader.read(1 << 20):

@@ -2,14 +2,14 @@
 
 The command runs Datasette with our plugin (:mod:`inspect_db.datasette.server`) under uvicorn. The
 database has no payloads, so the pages read them from the log directory that ``--evidence`` names.
-
-If the user serves a log directory itself, its payloads are shown without ``--evidence``, but only
-to direct requests from this machine.
+:mod:`inspect_db.datasette.access` decides who may read them.
 """
 
 import os
+import secrets
 import sys
 from contextlib import suppress
+from typing import Final
 
 import click
 lazy import uvicorn
@@ -23,8 +23,11 @@ from inspect_db.cli.options import (
 )
 from inspect_db.cli.output import print_message
 from inspect_db.extras import require_module
-lazy from inspect_db.datasette import allowed_hosts, server
-lazy from inspect_db.datasette.allowed_hosts import HostRules
+lazy from inspect_db.datasette import server
+lazy from inspect_db.datasette.access import Access, allowed_name
+
+#: The values of ``--host`` that stand for all addresses, and the loopback address among them.
+_ALL_ADDRESSES: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 @click.command("serve", cls=Command)
@@ -62,8 +65,9 @@ lazy from inspect_db.datasette.allowed_hosts import HostRules
     "allowed_names",
     multiple=True,
     metavar="NAME",
-    help="Accept only this host name and loopback names. Can be repeated.",
+    help="Accept this host name besides loopback names. Can be repeated.",
 )
+@click.option("--no-token", is_flag=True, help="Ask for no token, behind a proxy with a login.")
 def command(
     database: tuple[str, ...],
     evidence: str | None,
@@ -73,6 +77,7 @@ def command(
     allowed_names: tuple[str, ...] = (),
     compare_with: str | None = None,
     history: tuple[str, ...] = (),
+    no_token: bool = False,
 ) -> None:
     """Show a database in a browser, with Datasette.
 
@@ -86,60 +91,40 @@ def command(
       inspect-db serve /var/lib/cursus
 
     Instead of DATABASE, you can pass anything that `inspect-db build` accepts, from which the
-    command builds a temporary database. The pages then show payloads without `--evidence`, but only
-    for direct requests to a loopback name such as localhost. With a proxy, `--base-url` or another
-    `--host`, you still need `--evidence`.
+    command builds a temporary database. The pages then show payloads without `--evidence`, unless
+    you pass `--no-token`.
 
-    The pages have no login, so anyone who can connect to the port can read the database and the
-    records. Listen only on this machine, or use a proxy that requires a password. Use
-    `--allow-host`, so that a foreign web page cannot read the pages through your browser.
+    The URL has a token, without which nobody can read the pages. A browser keeps it in a cookie,
+    and a script sends it in the header `Authorization: Bearer TOKEN`.
     """
     if not (base_url.startswith("/") and base_url.endswith("/")):
         raise click.UsageError("--base-url must begin and end with /")
     check_history_has_one_source(history, database)
     check_history_applies(history, database[0])
     require_module("datasette")
-    host_rules = allowed_hosts.HostRules(
-        frozenset(map(allowed_hosts.allowed_name, allowed_names)), print_message
-    )
+    names = [allowed_name(name) for name in allowed_names]
+    url_host = next(iter(names), _ALL_ADDRESSES[host]) if host in _ALL_ADDRESSES else host
+    token = None if no_token else secrets.token_hex(24)
+    access = Access(frozenset([*names, allowed_name(url_host, "--host")]), token, base_url)
     if compare_with is not None:
         server.check(compare_with, evidence=None)
         compare_with = os.path.abspath(compare_with)
-    # Payloads reach other machines only if the user has asked for that.
-    is_local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
-    local_payloads_only = evidence is None and is_local and server.has_records(database)
-    if local_payloads_only:
+    # Without a token, every account can read the pages, so payloads need the user's own word.
+    if evidence is None and not no_token and server.has_records(database):
         evidence = database[0]
     with server.open_or_build(database, evidence, history) as path:
         server.check(path, evidence)
-        if local_payloads_only:
-            print_message(
-                "The pages show payloads. To hide them, create a database with "
-                "`inspect-db build`, and serve that instead."
-            )
         evidence = os.path.abspath(evidence) if evidence is not None else None
-        _serve(
-            path,
-            ", ".join(database),
-            evidence,
-            host,
-            port,
-            base_url,
-            host_rules,
-            local_payloads_only,
-            compare_with,
-        )
+        _serve(path, ", ".join(database), evidence, (host, port), url_host, access, compare_with)
 
 
 def _serve(
     database: str,
     display_name: str,
     evidence: str | None,
-    host: str,
-    port: int,
-    base_url: str,
-    host_rules: HostRules,
-    local_payloads_only: bool,
+    address: tuple[str, int],
+    url_host: str,
+    access: Access,
     compare_with: str | None,
 ) -> None:
     """Run the server until Ctrl-C."""
@@ -149,18 +134,12 @@ def _serve(
         compare_with = compare_with.removeprefix(directory + os.sep)
     server.limit_memory()
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
-    datasette = server.instance(name, evidence, base_url, compare_with)
-    # Remote requests go to a second instance. It does not know the log directory, so none of its
-    # pages can reveal a payload.
-    remote_application = None
-    if local_payloads_only:
-        remote_application = server.make_application(
-            server.instance(name, evidence=None, base_url=base_url, compare_with=compare_with)
-        )
-    application = host_rules.guard(server.make_application(datasette), remote_application)
-    with server.listen(host, port) as listener:
-        url_host = f"[{host}]" if ":" in host else host
+    datasette = server.instance(name, evidence, access.base_url, compare_with)
+    application = access.guard(server.make_application(datasette))
+    with server.listen(*address) as listener:
+        url_host = f"[{url_host}]" if ":" in url_host else url_host
         url = f"http://{url_host}:{listener.getsockname()[1]}{server.overview_path(datasette)}"
+        url += f"?token={access.token}" if access.token else ""
         print_message(f"serving {display_name} at {url} (Ctrl-C ends it)")
         if evidence is None and (option := server.evidence_option(name)):
             print_message("To see payloads, start it again with this option:")

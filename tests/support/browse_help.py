@@ -21,12 +21,14 @@ _unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
 #: No page reaches this time limit, however busy the machine is. A test of the limit sets its own.
 AMPLE_TIME_MS = 120_000
 #: ``inspect-db serve`` with that limit, for which it has no option.
-SERVE = [
+SERVE_WITH_TOKEN = [
     *(sys.executable, "-c"),
     f"import runpy, inspect_db.datasette.server as it; it.TIME_LIMIT_MS = {AMPLE_TIME_MS}; "
     "runpy.run_module('inspect_db', run_name='__main__')",
     "serve",
 ]
+#: For tests of the pages themselves, which open many addresses with many clients.
+SERVE = [*SERVE_WITH_TOKEN, "--no-token"]
 
 
 class _CompiledTemplates(BytecodeCache):

@@ -152,7 +152,7 @@ def watch(site):
 
 def serve(site):
     port = free_port()
-    process = site.start(f"inspect-db serve data --host 127.0.0.1 --port {port}")
+    process = site.start(f"inspect-db serve data --no-token --host 127.0.0.1 --port {port}")
     try:
         wait_for(lambda: process.poll() is not None or accepts_clients(port), 600)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

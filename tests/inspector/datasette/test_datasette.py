@@ -310,12 +310,13 @@ def test_make_browse_serves_a_capture_and_leaves_nothing(tmp_path: Path) -> None
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stderr is not None
         line = next(line for line in process.stderr if line.startswith("serving "))
-        match = re.search(r"at (http://127\.0\.0\.1:\d+/-/cursus)", line)
+        match = re.search(r"at ((http://127\.0\.0\.1:\d+)\S+)", line)
         try:
             assert match, line
-            page = httpx.get(f"{match[1]}/empty-manifest/", timeout=60)
-            (database,) = httpx.get(f"{match[1]}/../databases.json", timeout=60).json()
-            metadata = httpx.get(f"{match[1]}/../metadata.json", timeout=60).text
+            with httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as browser:
+                page = browser.get(match[1])  # one click
+                (database,) = browser.get(f"{match[2]}/-/databases.json").json()
+                metadata = browser.get(f"{match[2]}/-/metadata.json").text
         finally:
             process.terminate()
         assert process.wait(30) == 0

@@ -167,17 +167,14 @@ def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
             assert (f"after {count} of 1,202 records" in " ".join(result.notes)) == has_note
 
 
-@pytest.mark.parametrize(
-    ("options", "reads"), [((), True), (("--host", "::"), False), (("--base-url", "/a/"), False)]
-)
-def test_a_served_log_directory_is_its_own_evidence_only_on_this_machine(
+@pytest.mark.parametrize(("options", "reads"), [((), True), (("--no-token",), False)])
+def test_a_served_log_directory_is_its_own_evidence_only_with_a_token(
     large, monkeypatch, options, reads
 ):
     served = []
     monkeypatch.setattr(serve, "_serve", lambda *arguments: served.append(arguments[2]))
-    done = CliRunner().invoke(cli, ["serve", str(large[1]), *options])
+    CliRunner().invoke(cli, ["serve", str(large[1]), *options])
     assert served == [str(large[1]) if reads else None]
-    assert ("show payloads" in done.stderr) == reads
     assert not server.has_records([str(large[0])])
 
 

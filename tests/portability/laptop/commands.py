@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPConnection
 from importlib.metadata import entry_points
+from types import SimpleNamespace
 
 import pytest
 
@@ -35,6 +36,10 @@ def run(capfd, monkeypatch, tmp_path):
 def browse(run, monkeypatch):
     """Run ``inspect-db serve``, and return the status and text of some pages. Ctrl-C ends it."""
     monkeypatch.setattr("inspect_db.datasette.server.TIME_LIMIT_MS", 60_000)
+    # The output is captured until the command ends, so the token cannot be read from there.
+    monkeypatch.setattr(
+        "inspect_db.cli.serve.secrets", SimpleNamespace(token_hex=lambda _: "known")
+    )
 
     def call(words, paths):
         with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -45,7 +50,7 @@ def browse(run, monkeypatch):
             while not ended.is_set():
                 connection = HTTPConnection("127.0.0.1", port, timeout=60)
                 with suppress(ConnectionRefusedError):
-                    connection.request("GET", path)
+                    connection.request("GET", path, headers={"Authorization": "Bearer known"})
                     with connection.getresponse() as page:
                         return page.status, page.read().decode()
                 time.sleep(0.02)

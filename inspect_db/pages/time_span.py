@@ -1,14 +1,12 @@
 """Read the parameters ``since`` and ``until``, for the timeline, charts and lists of records."""
 
-import re
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.sql.catalogue import QueryError, end_of_period, parse_time_parameter
+from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 
-_NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
 _DAY: Final = 86_400
 _RECENT: Final = {"Last day": timedelta(days=1), "Last hour": timedelta(hours=1)}
 #: The possible widths of a bar, and distances between the ticks of an axis.
@@ -35,13 +33,15 @@ ALL_TIMES: Final = TimeSpan()
 
 def parse_time_span(parameters: Mapping[str, str]) -> TimeSpan:
     """Read the span from the parameters of a page. Raises :class:`ParameterError`."""
-    texts = assume_utc({key: parameters[key] for key in TimeSpan._fields if key in parameters})
     try:
-        times = {key: parse_time_parameter(key, text) for key, text in texts.items()}
+        since, until = (
+            parse_time_parameter(key, parameters[key], end=key == "until")
+            if key in parameters
+            else None
+            for key in TimeSpan._fields
+        )
     except QueryError as error:
         raise ParameterError(str(error)) from None
-    since = str(times["since"]) if times.get("since") else None
-    until = end_of_period(texts["until"]) if "until" in texts else None
     if since and until and since > until:
         raise ParameterError("since must not be later than until")
     return TimeSpan(since, until)
@@ -53,11 +53,3 @@ def list_recent_spans(last_time: str | None) -> dict[str, str]:
         return {}
     end = datetime.fromisoformat(last_time[:19])
     return {title: f"{end - length:%Y-%m-%d %H:%M:%S}" for title, length in _RECENT.items()}
-
-
-def assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
-    """Add the time zone to ``since`` and ``until`` if they have none. The form says UTC."""
-    return {
-        key: f"{text.strip()}Z" if key in {"since", "until"} and _NO_ZONE.fullmatch(text) else text
-        for key, text in parameters.items()
-    }

@@ -9,7 +9,7 @@
 -- if commits are missing: The timeline may not include these events
 -- parameter limit: Maximum number of rows. (default 20) [integer]
 -- parameter since: Time of the earliest event; no limit if omitted. [time]
--- parameter until: Time of the latest event; no limit if omitted. [time]
+-- parameter until: The last second, minute or day to include; no limit if omitted. [end time]
 -- parameter who: Name of a group, or a transactional id; all if omitted.
 -- parameter topic: Name of the topic; all topics if omitted.
 -- parameter kind: One of commit, registration, deletion, transaction, abort and restore; all if omitted. A growth counts as a registration.

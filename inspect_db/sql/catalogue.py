@@ -24,7 +24,7 @@ of :mod:`inspect_db.schema`. If our code builds on a part of the statement, ``/*
 enclose that *fragment*. Users do not see these marks.
 
 The ``occasion`` is the subject under which a query is listed. An ``[end time]`` is a ``[time]``
-that stands for the end of its day, minute or second.
+that stands for the end of its day, minute or second (:mod:`inspect_db.user_times`).
 """
 
 import re
@@ -39,6 +39,7 @@ from cursus.formats import timestamps
 from inspect_db.failure import Failure
 from inspect_db.schema import read_sql_script, schema_objects
 from inspect_db.schema.unrecorded import Unrecorded
+from inspect_db.user_times import TimeText, parse_period
 from inspect_db.values import (
     DIGITS,
     SqlName,
@@ -66,7 +67,6 @@ _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
     r"(?: \[(end )?(integer|time|database)\])?"
 )
-_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _CONTINUATION: Final = re.compile(r"--   (.+)")
 #: The parameters of a table that are not named like their column.
 FILTERED_COLUMNS: Final = {"group": "group_name", "transaction": "transactional_id"}
@@ -184,37 +184,23 @@ def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
         case "integer":
             return parse_integer_parameter(label, from_name(text))
         case "time":
-            time = parse_time_parameter(label, from_name(text))
-            return end_of_period(from_name(text)) if parameter.is_end_of_period else time
+            return parse_time_parameter(label, from_name(text), end=parameter.is_end_of_period)
         case _:
             return to_sql_name(text)
 
 
-def parse_time_parameter(label: str, text: str) -> SqlValue:
-    """Convert a time from text to its stored form. Raises :class:`QueryError`."""
+def parse_time_parameter(label: str, text: str, *, end: bool = False) -> str:
+    """The stored form of the beginning of the period that a text names, or of its ``end``.
+
+    Raises :class:`QueryError`.
+    """
     try:
-        return to_sql_time(timestamps.parse_user_time(text))
+        period = parse_period(text)
     except ValueError:
         example = timestamps.USER_TIME_EXAMPLE
-        raise QueryError(
-            f"{label} needs a time like {example}, with its zone, not {text[:40]!r}"
-        ) from None
-
-
-def end_of_period(text: str) -> str | None:
-    """Return the last nanosecond of the day, minute or second that the user has entered."""
-    time_of_day = _TIME_OF_DAY.search(text)
-    if timestamps.parse_backup_name(text):
-        period_ns = timestamps.SECOND
-    elif time_of_day is None:
-        period_ns = 86_400 * timestamps.SECOND
-    elif time_of_day["fraction"]:
-        period_ns = 1  # the time is exact
-    elif time_of_day["seconds"]:
-        period_ns = timestamps.SECOND
-    else:
-        period_ns = 60 * timestamps.SECOND
-    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)
+        zone = ", with its zone" if isinstance(text, TimeText) else ""
+        raise QueryError(f"{label} needs a time like {example}{zone}, not {text[:40]!r}") from None
+    return str(to_sql_time(period.last if end else period.first))
 
 
 def parse_integer_parameter(label: str, text: str) -> SqlValue:

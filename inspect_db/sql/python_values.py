@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from inspect_db.sql.catalogue import QueryError, parse_time_parameter
+from inspect_db.user_times import TimeText
 from inspect_db.values import SIGNED_MAX, SqlName, to_sql_number
 
 #: The keys with which `inspect-db dump`, `cursus consume` and Datasette write bytes as JSON.
@@ -103,11 +104,5 @@ class NumberText(str):
 
 class CollectionText(str):
     """The printed form of a collection, which is usually a mistake."""
-
-    __slots__ = ()
-
-
-class TimeText(str):
-    """The text of a value that is known to be a time."""
 
     __slots__ = ()

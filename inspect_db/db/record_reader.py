@@ -31,7 +31,13 @@ from cursus.console.display import safe_text
 from cursus.formats import record as codec
 from inspect_db.failure import Failure
 from inspect_db.schema import SqlConnection as SqlConnection
-from inspect_db.values import from_name, from_number, name_bytes, to_sql_name_or_none
+from inspect_db.values import (
+    from_name,
+    from_number,
+    from_number_or_none,
+    name_bytes,
+    to_sql_name_or_none,
+)
 lazy from cursus.evidence.detect import require_log_directory
 lazy from cursus.evidence.directory import LogDirectory
 lazy from cursus.evidence.errors import LogDirectoryError
@@ -138,9 +144,9 @@ class KnownFile:
     path: str
     kind: str
     size: int
-    ctime_ns: int
-    device: int
-    inode: int
+    ctime_ns: int | None
+    device: int | None
+    inode: int | None
     segment: bool
 
     @property
@@ -166,9 +172,9 @@ def find_file(connection: SqlConnection, file_id: int) -> KnownFile | None:
             path=from_name(path),
             kind=str(kind),
             size=size,
-            ctime_ns=from_number(ctime_ns),
-            device=from_number(device),
-            inode=from_number(inode),
+            ctime_ns=from_number_or_none(ctime_ns),
+            device=from_number_or_none(device),
+            inode=from_number_or_none(inode),
             segment=bool(segment),
         )
     except AttributeError, TypeError, ValueError:

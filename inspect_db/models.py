@@ -47,6 +47,7 @@ from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.lexer import end_comments, tokens_of
 from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
+from inspect_db.sql.statement import prepare_statement
 
 _NO_ZONE: Final = (
     "a time without a zone is compared with an expression whose form of times is unknown. To "
@@ -209,7 +210,7 @@ def _prepare_statement(
     sql = end_comments(sql)
     for note in notes_on_quoted_names(cursor.connection, sql):
         logging.getLogger(__name__).warning(note)
-    if is_executemany or not bound:
+    if is_executemany:
         return sql, bound
     if isinstance(bound, Mapping):
         named_sql = sql
@@ -228,15 +229,10 @@ def _prepare_statement(
     values = {key: convert_for_statement(key, value) for key, value in values.items()}
     # Last, look up pasted names in the database, and rewrite the comparisons that would miss a
     # value in its stored form. These values come from a program, and not from a form or a shell.
-    statement, values = parameters.resolve_and_adapt(
-        cursor.connection, named_sql, values, entered_as_text=False
-    )
+    prepared = prepare_statement(cursor.connection, named_sql, values, entered_as_text=False)
+    statement, values = prepared.adapted, prepared.values
     for note in statement.notes:
-        # Such a statement often has the right rows, and must not fail under ``-W error``.
-        if note == parameters.TIME_FORMS_NOTE:
-            logging.getLogger(__name__).warning(note)
-        else:
-            warnings.warn(note, stacklevel=2)
+        warnings.warn(note, stacklevel=2)
     if statement.sql != named_sql or isinstance(bound, Mapping):
         return statement.sql, values
     return sql, tuple(values.values())

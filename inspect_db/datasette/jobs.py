@@ -39,12 +39,21 @@ class EvidenceConnection(sqlite3.Connection):
     file_signature: Signature | None = None
     refusal: str | None = None
     migration_error: str | None = None
-    _authorizer: Callable[..., int] | None = None
+    authorizer: Callable[..., int] | None = None
+    _reads: set[str] | None = None
 
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
-        """Set the function that allows or refuses each operation."""
-        self._authorizer = authorizer_callback
-        super().set_authorizer(authorizer_callback)
+        """Set the function that allows or refuses each operation. Reads are still noted."""
+        self.authorizer, reads = authorizer_callback, self._reads
+
+        def authorize(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
+            if reads is not None:
+                permissions.note_read(reads, action, first, second, view)
+            if authorizer_callback is None:
+                return sqlite3.SQLITE_OK
+            return authorizer_callback(action, first, second, database, view)
+
+        super().set_authorizer(authorize)
 
     def note_reads(self, reads: set[str]) -> None:
         """Add each table that is read from now on to ``reads``.
@@ -52,14 +61,8 @@ class EvidenceConnection(sqlite3.Connection):
         Setting an authorizer makes SQLite compile cached statements again, so these are covered
         too.
         """
-
-        def authorize(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
-            permissions.note_read(reads, action, first, second, view)
-            if self._authorizer is None:
-                return sqlite3.SQLITE_OK
-            return self._authorizer(action, first, second, database, view)
-
-        super().set_authorizer(authorize)
+        self._reads = reads
+        self.set_authorizer(self.authorizer)
 
 
 @dataclass

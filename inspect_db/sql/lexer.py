@@ -85,6 +85,21 @@ def has_star(words: Sequence[str]) -> bool:
     )
 
 
+def omit_column_lists(words: Sequence[str]) -> list[str]:
+    """Replace each list of all columns of a table by ``*``, for which programs write it.
+
+    The items of such a list look like ``key``, ``records.key`` or ``records.key as key_1``.
+    """
+    # A text could contain spaces, and so look like several words.
+    text = " ".join("''" if " " in word or not word else word for word in words)
+    for _, table in tables_of(words):
+        columns = schema_objects()[table].columns
+        if {*words}.issuperset(columns):
+            items = (rf"(?:\S+ \. )*{name}(?: as (?:\w+_)?{name}(?:_+\d+)?)?" for name in columns)
+            text = re.sub(rf"(?<= ){' , '.join(items)}(?= , | from )", "*", text)
+    return text.split(" ")
+
+
 def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
     """The schema and name of each documented table or view in a ``from`` clause."""
     documented_tables = schema_objects()

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
+lazy import sqlite3
 
 import apsw
 
@@ -45,6 +46,20 @@ class UserColumn(NamedTuple):
             )
 
 
+def list_schemas(connection: SqlConnection) -> list[str]:
+    """``main``, and the names of the attached files."""
+    if isinstance(connection, apsw.Connection):  # it cannot return a path that is not UTF-8
+        names = connection.db_names()
+    else:
+        try:
+            names = [row[1] for row in connection.execute("pragma database_list")]
+        except sqlite3.OperationalError:  # such a path; only Datasette forbids this other form
+            names = [
+                name for (name,) in connection.execute("select name from pragma_database_list")
+            ]
+    return [name for name in names if name != "temp"]
+
+
 def is_foreign(connection: SqlConnection, schema: str) -> bool:
     """Is this an attached file that has none of the schemas which this release knows?"""
     return schema not in {"main", "temp"} and (
@@ -77,9 +92,9 @@ def list_user_tables(connection: SqlConnection) -> dict[str, tuple[str, str]]:
     }
 
 
-def find_user_columns(connection: apsw.Connection, sql: str) -> dict[int, UserColumn]:
+def find_user_columns(connection: SqlConnection, sql: str) -> dict[int, UserColumn]:
     """The columns of users' attached tables in a statement, by the index of their token."""
-    if {*connection.db_names()} <= {"main", "temp"}:
+    if list_schemas(connection) == ["main"]:
         return {}
     words, tokens = words_of(sql), list(tokens_of(sql))
     tables = {source: _describe_table(connection, *source) for source in sources_of(words)}
@@ -122,12 +137,12 @@ def _defines_column(words: Sequence[str], column: str) -> bool:
 
 
 def _describe_table(
-    connection: apsw.Connection, schema: str, table: str
+    connection: SqlConnection, schema: str, table: str
 ) -> dict[str, UserColumn | None]:
     """The columns of a table or view, with ``None`` for each of ours."""
     if schema == "main" and table in schema_objects():
         return dict.fromkeys(schema_objects()[table].columns)
-    for owner in connection.db_names():
+    for owner in list_schemas(connection):
         if schema not in {"main", owner.lower()}:
             continue
         # Unlike this, ``pragma_table_list`` compiles every view of every database.

@@ -27,7 +27,6 @@ _BYTE_COLUMNS: Final = {
     *("marker_bytes", "retention_bytes", "record_bytes", "reachable_bytes", "live_bytes"),
     *("read_bytes", "unreachable_bytes", "damaged_bytes", "deleted_bytes"),
 }
-_DIGEST_COLUMNS: Final = {"content", "sha256"}
 #: Columns with binary data that is not a name. In a query, Datasette offers it for download.
 _BLOB_COLUMNS: Final = {"payload", "inventory"}
 #: The columns and values that show an abort. The transaction journal also stores the
@@ -54,8 +53,6 @@ def render(
     if url is not None:
         return _render_link(url, format_cell(value, MAX_NAME_LENGTH))
     if isinstance(value, bytes):
-        if column in _DIGEST_COLUMNS:
-            return Markup("<code>{}</code>").format(value.hex())
         if column in _BLOB_COLUMNS or column.startswith("payload("):
             return None if table is None else _render_blob(_Row(row), value, column, urls)
         return escape(format_cell(value, limit, column))

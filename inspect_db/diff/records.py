@@ -30,7 +30,7 @@ from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.schema import SLOT_COLUMNS, schema_objects
 from inspect_db.sql.functions import decode_any_format
-from inspect_db.values import from_name, from_number
+from inspect_db.values import from_name, from_number, from_number_or_none
 
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
@@ -67,7 +67,7 @@ class _Segment(NamedTuple):
     """
 
     path: str
-    digest: bytes | None
+    digest: str | None
     file_id: int
     undecoded_bytes: int
     self_contained: bool
@@ -75,7 +75,7 @@ class _Segment(NamedTuple):
     next_base: int | None
 
     @property
-    def identity(self) -> tuple[str, bytes | None, int | None]:
+    def identity(self) -> tuple[str, str | None, int | None]:
         """The path, the digest and the marked tail, which are equal for identical segments."""
         return self.path, self.digest, self.ref.marked_tail
 
@@ -246,10 +246,11 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
     assert side.directory is not None
     entry = side.directory.get(segment.path)
     sql = "select inode, ctime_ns from files where file_id = ?"
-    inode, changed_at = map(from_number, next(side.query(sql, segment.file_id)))
+    inode, changed_at = map(from_number_or_none, next(side.query(sql, segment.file_id)))
     if entry is None:
         return False
-    if entry.ctime_ns != changed_at:
+    # Unpacked files have no change time, and nobody else writes to them.
+    if changed_at is not None and entry.ctime_ns != changed_at:
         if entry.ino != inode or entry.size < segment.ref.size:
             return False
         if not side.judgement.in_use:  # which has one such note for all its files

@@ -59,7 +59,14 @@ from inspect_db.load.tables.files import FileDigests
 from inspect_db.load.tables.stale_rows import LowestEpochs
 from inspect_db.migrations import SCHEMA_VERSION
 from inspect_db.schema import empty_database
-from inspect_db.values import SqlName, SqlNumber, from_name, from_number, to_sql_number
+from inspect_db.values import (
+    SqlName,
+    SqlNumber,
+    from_name,
+    from_number,
+    from_number_or_none,
+    to_sql_number,
+)
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
 SCAN_TABLES: Final = (
@@ -288,8 +295,8 @@ class _OldDatabase:
             file_id, path, kind, device, inode, size, mtime, ctime, changed, *digests = cast(
                 tuple[Any, ...], row
             )
-            stamp = (kind, from_number(device), from_number(inode), size, mtime, ctime)
-            content = FileDigests(*digests)
+            stamp = (kind, *map(from_number_or_none, (device, inode)), size, mtime, ctime)
+            content = FileDigests.from_columns(*digests)
             yield (
                 from_name(path),
                 _OldFile(

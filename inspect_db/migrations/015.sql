@@ -21,3 +21,35 @@
 update _consumer_records set state = 'deleted' where file_id < 0 and state = 'unconfirmed';
 update lifecycle_records set state = 'deleted' where state = 'unconfirmed';
 update history_gaps set records = records + unconfirmed where unconfirmed;
+
+-- Digests become text. An archive or a case was unpacked for the build, so the change times,
+-- devices and inodes were those of a temporary copy. Without `--hash`, only such a build has stored
+-- the blocks of files that are neither logs nor the journal. With it, the path or the times show it.
+alter table files rename content to _content;
+alter table files rename sha256 to _sha256;
+alter table files rename ctime_ns to _ctime_ns;
+alter table files rename device to _device;
+alter table files rename inode to _inode;
+alter table files add content text;
+alter table files add sha256 text;
+alter table files add ctime_ns any;
+alter table files add device any;
+alter table files add inode any;
+update files set content = nullif(lower(hex(_content)), ''), sha256 = nullif(lower(hex(_sha256)), ''),
+    ctime_ns = _ctime_ns, device = _device, inode = _inode;
+update files set changed_at = null, ctime_ns = null, device = null, inode = null
+where (
+    select iif(
+        hashed,
+        exists (
+            select 1 from (values ('.tar'), ('.tar.gz'), ('.tgz'), ('.tar.xz'), ('.txz'),
+                ('.tar.bz2'), ('.tbz2'), ('.tar.zst'), ('.tzst'), ('.zip'))
+            where instr(lower(log_dir) || '/', column1 || '/')
+        ) or not exists (select 1 from files where type = 'file' and mtime_ns <> 0),
+        exists (
+            select 1 from files join _file_blocks using (file_id)
+            where path = '__topic_metadata.json' or kind = 'hwm'
+        )
+    )
+    from build
+);

@@ -45,7 +45,7 @@ def update_assessment(
     connection = writer.connection
     # Taken first, so that a change during the assessment is noticed by the next update.
     inputs_digest = hashlib.sha256()
-    for fact in (*_file_facts(connection, evidence), *_plan_facts(plan), *_host_facts(evidence)):
+    for fact in (*_file_facts(connection), *_plan_facts(plan), *_host_facts(evidence)):
         inputs_digest.update(ascii(fact).encode())
 
     def compute_basis() -> bytes:
@@ -69,19 +69,19 @@ def update_assessment(
         connection.execute("insert into _assessed values (?)", (compute_basis(),))
 
 
-def _file_facts(connection: apsw.Connection, evidence: LogDirectory) -> Iterator[object]:
+def _file_facts(connection: apsw.Connection) -> Iterator[object]:
     """Return the state of each file, for the basis.
 
-    Each unpacking of an archive gives new inodes and change times, so its digests are used instead.
+    A file of an archive has no inode or change time, so only its digest can show it unchanged.
+    Without one, it gets a value that never recurs.
     """
     return iter(
         connection.execute(
             "select path, type, mode, iif(type = 'file', size, 0), "
             "iif(type = 'file', mtime_ns, 0), content, "
-            "iif(:copy and (content is not null or type != 'file' or size = 0), '', "
-            "device || ' ' || inode || ' ' || ctime_ns) "
-            "from files order by path",
-            {"copy": evidence.location.is_copy},
+            "coalesce(device || ' ' || inode || ' ' || ctime_ns, "
+            "iif(content is not null or type != 'file' or size = 0, '', random())) "
+            "from files order by path"
         )
     )
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
@@ -26,6 +26,11 @@ class FileDigests:
     content: bytes | None = None
     sha256: bytes | None = None
 
+    @classmethod
+    def from_columns(cls, content: str | None, sha256: str | None) -> Self:
+        """Convert the stored form, which is hexadecimal."""
+        return cls(*(bytes.fromhex(it) if it else None for it in (content, sha256)))
+
 
 def load_files(
     writer: Writer, evidence: LogDirectory, known: Mapping[str, FileDigests], *, hashes: bool
@@ -43,6 +48,8 @@ def load_files(
 
 def _file_rows(evidence: LogDirectory, contents: Mapping[str, FileDigests]) -> Iterator[Row]:
     no_digests = FileDigests()
+    # For an unpacked file, these would describe the unpacking.
+    has_identity = not evidence.location.is_copy
     for entry in evidence.entries:
         content = contents.get(entry.path, no_digests)
         yield dict(
@@ -59,13 +66,13 @@ def _file_rows(evidence: LogDirectory, contents: Mapping[str, FileDigests]) -> I
             size=entry.size,
             modified_at=timestamps.from_unix_ns(entry.mtime_ns),
             mtime_ns=entry.mtime_ns,
-            changed_at=timestamps.from_unix_ns(entry.ctime_ns),
-            ctime_ns=entry.ctime_ns,
+            changed_at=timestamps.from_unix_ns(entry.ctime_ns) if has_identity else None,
+            ctime_ns=entry.ctime_ns if has_identity else None,
             mode=entry.mode,
-            device=entry.dev,
-            inode=entry.ino,
-            content=content.content,
-            sha256=content.sha256,
+            device=entry.dev if has_identity else None,
+            inode=entry.ino if has_identity else None,
+            content=content.content and content.content.hex(),
+            sha256=content.sha256 and content.sha256.hex(),
             changed=False,
         )
 
@@ -79,8 +86,8 @@ def _digest_file(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: b
     if blocks is None:
         return FileDigests()
     # Before a query reads from a file, it checks that the file is unchanged: by these block
-    # digests, or else by the inode. Files unpacked from an archive (``is_copy``) get new inodes
-    # each time, so they need digests. The transaction journal always gets them, so that its
+    # digests, or else by the inode. Files unpacked from an archive (``is_copy``) have no stored
+    # inode, so they need digests. The transaction journal always gets them, so that its
     # payloads can be read from a copy of the directory, like those in the logs.
     if hashes or evidence.location.is_copy or entry.path == JOURNAL:
         writer.insert("_file_blocks", blocks.rows(entry.path))

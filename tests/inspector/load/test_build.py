@@ -298,7 +298,7 @@ def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
     sha = subprocess.run(["sha256sum", path], capture_output=True, text=True, check=True)
     hashes = help_.rows(
         target,
-        "select lower(hex(sha256)) from files where path = ?",
+        "select sha256 from files where path = ?",
         path.relative_to(evidence).as_posix(),
     )
     assert hashes == [(sha.stdout.split()[0],)]

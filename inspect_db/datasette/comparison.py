@@ -23,6 +23,13 @@ from inspect_db.datasette.responses import PageNotFound
 from inspect_db.failure import Failure
 
 
+class StillRunning(PageNotFound):
+    """The comparison goes on in the background. A later request gets its result."""
+
+    def __init__(self) -> None:
+        super().__init__("The comparison is still running. This page reloads until it ends.", 503)
+
+
 @dataclass(frozen=True, slots=True)
 class _Job:
     signatures: tuple[Signature | None, Signature | None]
@@ -36,8 +43,8 @@ _jobs: Final[WeakKeyDictionary[Any, _Job]] = WeakKeyDictionary()
 async def get_comparison(datasette: Any, name: str) -> diff.Comparison | None:
     """Compare a database with its ``compare_with``. Return ``None`` if it has no such setting.
 
-    Raises ``Forbidden`` unless the user may view all tables of both, and :class:`PageNotFound` if
-    there is no result within the time limit.
+    Raises ``Forbidden`` unless the user may view all tables of both, :class:`StillRunning` if
+    there is no result within the time limit, and :class:`PageNotFound` if the comparison fails.
     """
     other = databases.backup_of(datasette, name)
     if other is None:
@@ -50,13 +57,16 @@ async def get_comparison(datasette: Any, name: str) -> diff.Comparison | None:
     signatures = signature(a.path), signature(b.path)
     job = _jobs.get(a)
     # An outdated job must end first, so that frequent builds cannot pile up threads.
-    if job is None or (job.task.done() and (job.signatures != signatures or _has_failed(job))):
+    if job is None or (job.task.done() and job.signatures != signatures):
         # With ``asyncio.to_thread``, Ctrl-C would wait for the end of the comparison.
         work = call_in_background(lambda: _compare(datasette, a, b))
         job = _jobs[a] = _Job(signatures, asyncio.wrap_future(work))
     await asyncio.wait([job.task], timeout=datasette.setting("sql_time_limit_ms") / 1000)
     if not job.task.done() or job.signatures != signatures:
-        raise PageNotFound("the comparison is still running; reload this page in a moment", 503)
+        raise StillRunning
+    # A failure waits for one request to show it. Only then is the comparison tried again.
+    if _has_failed(job) and _jobs.get(a) is job:
+        del _jobs[a]
     return job.task.result()
 
 

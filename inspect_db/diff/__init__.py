@@ -3,7 +3,8 @@
 For example, A is a broker's directory and B is yesterday's backup. ``sides`` loads each into an
 SQLite database of the inspector. ``files`` compares the file digests, which decide whether the
 copies are equal. If they are not, ``records`` and ``state`` say what the difference means:
-"orders/0 loses 3 records", "group billing goes back from 9 to 6".
+"orders/0 loses 3 records", "group billing goes back from 9 to 6". ``histories`` tells them where
+the same offset stands for another record.
 
 Whatever cannot be compared, such as an unreadable file, adds a sentence to ``pair.notes``. A
 comparison with such a note is never reported as equal.
@@ -12,6 +13,7 @@ docs/inspector-reference.md describes the rules for users.
 """
 
 from inspect_db.diff import files, records, state
+from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import SUBJECTS, Change, Comparison
 from inspect_db.diff.sides import Server, open_pair
 
@@ -27,12 +29,16 @@ def compare(first: str, second: str, as_of: int, server: Server | None = None) -
     """
     with open_pair(first, second, as_of, server) as pair:
         changes = list(files.find_changes(pair))
-        # If all files are known to be equal, so are the records and the state, and the databases
-        # could differ only in how they were built. Their rows are not comparable if an earlier
-        # release built one database, and decoded less of the same files.
-        if (changes or pair.notes) and pair.are_rows_comparable:
-            record_changes = list(records.find_changes(pair))
-            changes += [*record_changes, *state.find_changes(pair, record_changes)]
+        # Rows are not comparable if an earlier release built one database, and decoded less of the
+        # same files.
+        if pair.are_rows_comparable:
+            histories = Histories(pair)
+            record_changes = list(records.find_changes(pair, histories))
+            changes += record_changes
+            # If all files and records are known to be equal, so is the state, and the databases
+            # could differ only in how they were built.
+            if changes or pair.notes:
+                changes += state.find_changes(pair, record_changes, histories)
         changes.sort(key=lambda change: SUBJECTS.index(change.subject))
         # A copy without a manifest or topics may be a wrong path or an unmounted volume, so the
         # output points it out. A copy with paths that could not be read may only look empty.

@@ -8,14 +8,23 @@ file in chunks, and both are read back one *window* (a range of offsets) at a ti
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Any, Final, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-#: ``partial`` is set if the fingerprint does not cover the whole record.
+from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED
+
+#: What shows that the records at one offset are two records, and not two versions of one:
+#: ``always``, another ``time``, or another time or ``content`` of records that are both intact.
+Reuse = Literal["always", "time", "content"]
+#: ``partial`` is set if the fingerprint does not cover the whole record. ``state`` is that of its
+#: checksum, and ``second`` the Unix time of its append, or 0.
 _RECORD: Final = np.dtype(
-    [("offset", "u8"), ("fingerprint", "i8"), ("marker", "?"), ("partial", "?")]
+    [
+        *(("offset", "u8"), ("fingerprint", "i8"), ("marker", "?"), ("partial", "?")),
+        *(("state", "i1"), ("second", "u4")),
+    ]
 )
 #: A window has about this many records.
 WINDOW: Final = 400_000
@@ -43,12 +52,14 @@ class Fingerprints:
         fingerprints: Sequence[int],
         partial: Sequence[bool] | bool = False,
         marker: Sequence[bool] | NDArray[np.bool_] | bool = False,
+        state: Sequence[int] | NDArray[np.int8] | int = UNCHECKED,
+        second: Sequence[int] | NDArray[np.uint64] | int = 0,
     ) -> None:
         """Add one or more records."""
         chunk = np.empty(len(offsets), _RECORD)
         chunk["offset"] = np.asarray(offsets, np.uint64)
         chunk["fingerprint"], chunk["partial"] = fingerprints, partial
-        chunk["marker"] = marker
+        chunk["marker"], chunk["state"], chunk["second"] = marker, state, second
         low, high = int(chunk["offset"].min()), int(chunk["offset"].max())
         self.chunks.append(_Chunk(low, high, len(chunk), self._file.tell()))
         self._file.write(chunk.tobytes())
@@ -98,21 +109,35 @@ class Offsets:
                 break
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Outcome:
     """The offsets that differ.
 
     The records in ``unproven`` have equal fingerprints, but these cover only a part of each record.
+    An offset that each side has used for another record is in both ``only_a`` and ``only_b``, and
+    ``first_reused`` is the lowest. ``matched`` counts the equal records.
     """
 
     only_a: Offsets = field(default_factory=Offsets)
     only_b: Offsets = field(default_factory=Offsets)
     different: Offsets = field(default_factory=Offsets)
     unproven: Offsets = field(default_factory=Offsets)
+    first_reused: int | None = None
+    matched: int = 0
+    has_corrupt_records: bool = False
+
+    @property
+    def differs_throughout(self) -> bool:
+        """Do several records differ, and none match? Damage is not that thorough."""
+        is_several = self.different.count + (self.first_reused is not None) > 1
+        return is_several and not (self.matched or self.has_corrupt_records)
 
 
 def compare(
-    first: Fingerprints, second: Fingerprints, skipped: Sequence[tuple[int, int]] = ()
+    first: Fingerprints,
+    second: Fingerprints,
+    skipped: Sequence[tuple[int, int]] = (),
+    reuse: Reuse = "content",
 ) -> Outcome:
     """Compare two sides. A fingerprint must depend on the offset too.
 
@@ -126,8 +151,13 @@ def compare(
                 it[(it["offset"] < np.uint64(low)) | (it["offset"] > np.uint64(high))]
                 for it in (a, b)
             )
-        offset_in_b, record_in_b = _match_records(a, b)
-        offset_in_a, record_in_a = _match_records(b, a)
+        reused = _find_reused_offsets(a, b, reuse)
+        if len(reused) and outcome.first_reused is None:
+            outcome.first_reused = int(reused[0])
+        offset_in_b, record_in_b = _match_records(a, _omit(b, reused))
+        offset_in_a, record_in_a = _match_records(b, _omit(a, reused))
+        outcome.matched += int(np.count_nonzero(record_in_b))
+        outcome.has_corrupt_records |= any((it["state"] == CHANGED).any() for it in (a, b))
         outcome.only_a.add(a[~offset_in_b])
         outcome.only_b.add(b[~offset_in_a])
         outcome.different.add(
@@ -135,6 +165,27 @@ def compare(
         )
         outcome.unproven.add(a[record_in_b & a["partial"]])
     return outcome
+
+
+def _find_reused_offsets(a: NDArray[Any], b: NDArray[Any], reuse: Reuse) -> NDArray[np.uint64]:
+    """Return the offsets that each side has given to another record, in ascending order."""
+    if reuse == "always":
+        return np.intersect1d(a["offset"], b["offset"])
+    if not len(a) or not len(b):
+        return np.empty(0, np.uint64)
+    offsets = np.ascontiguousarray(b["offset"])
+    order = np.argsort(offsets, kind="stable")  # which is fast for a log that is sorted already
+    rows = order[np.minimum(np.searchsorted(offsets[order], a["offset"]), len(b) - 1)]
+    ours, theirs = a["second"], b["second"][rows]
+    differs = (ours != theirs) & (ours != 0) & (theirs != 0)
+    if reuse == "content":
+        differs |= a["fingerprint"] != b["fingerprint"][rows]
+    are_intact = (a["state"] == INTACT) & (b["state"][rows] == INTACT)
+    return np.unique(a["offset"][differs & are_intact & (offsets[rows] == a["offset"])])
+
+
+def _omit(records: NDArray[Any], offsets: NDArray[np.uint64]) -> NDArray[Any]:
+    return records[~np.isin(records["offset"], offsets)] if len(offsets) else records
 
 
 def _match_records(records: NDArray[Any], other: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:

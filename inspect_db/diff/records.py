@@ -2,7 +2,8 @@
 
 For each partition, every record of the two inputs (the *sides* A and B) is reduced to its offset
 and a 64-bit hash, its *fingerprint*. If A has offsets 0 to 9 and B has 0 to 6, the result is
-"orders/0 loses 3 records: offsets 7 to 9".
+"orders/0 loses 3 records: offsets 7 to 9". If the sides have given one offset to two records,
+it counts as lost and as gained (see ``histories``).
 
 A record counts if it can be decoded and its segment is live, that is, not marked as deleted. It
 counts even if it follows damage at which a broker stops reading, because it can still be recovered
@@ -17,15 +18,19 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from cursus.console.terminal import format_quantity, format_range
+from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED
 from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET, parse_numbered_segment
+from cursus.replay.changed_records import check_batch, open_checksums
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.db import record_reader
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, read_fully
-from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
+from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, Reuse, compare
+from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.schema import SLOT_COLUMNS, schema_objects
@@ -35,6 +40,7 @@ from inspect_db.values import from_name, from_number, from_number_or_none
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
 _METADATA_COLUMNS: Final = {"metadata", "control_key", "control_value"}
+_STATES: Final = {"intact": INTACT, "changed": CHANGED, "unchecked": UNCHECKED, None: UNCHECKED}
 #: Payloads are read from a segment in pieces of this size.
 _READ_BYTES: Final = 4 << 20
 
@@ -63,7 +69,8 @@ class _Segment(NamedTuple):
     """A live segment of one side.
 
     It is ``self_contained`` if it has no offsets that belong in another segment. ``next_base``
-    is the base offset of the following segment, if there is one.
+    is the base offset of the following segment, if there is one. ``checksums_digest`` is that of
+    the checksum file, which has the times of the records.
     """
 
     path: str
@@ -73,6 +80,7 @@ class _Segment(NamedTuple):
     self_contained: bool
     ref: SegmentRef
     next_base: int | None
+    checksums_digest: str | None
 
     @property
     def identity(self) -> tuple[str, str | None, int | None]:
@@ -88,7 +96,7 @@ class _UnknownOffsetsError(Exception):
     """
 
 
-def find_changes(pair: Pair) -> Iterator[Change]:
+def find_changes(pair: Pair, histories: Histories) -> Iterator[Change]:
     """Yield, for each partition, the offsets that only A has, that only B has, and that differ."""
     # Saved JSON reports of ``cursus-storage`` have no records.
     if any(side.report_details is not None for side in pair.sides):
@@ -101,8 +109,16 @@ def find_changes(pair: Pair) -> Iterator[Change]:
         identical = {segment.identity for segment in a if segment.digest} & {
             segment.identity for segment in b
         }
+        has_same_logs = len(a) == len(b) == len(identical)
+        if topic in histories.reset:
+            identical = set()
+        else:
+            identical -= _find_other_checksums(a, b)
+        has_equal_files = any(it.ref.size for it in a if it.identity in identical)
+        histories.add(topic, partition, Outcome(), has_equal_files=has_equal_files)
         if len(a) == len(b) == len(identical):
             continue
+        earlier_notes = dict(pair.notes)
         for side, segments in zip(pair.sides, (a, b), strict=True):
             for segment in segments:
                 if segment.undecoded_bytes and segment.identity not in identical:
@@ -114,12 +130,36 @@ def find_changes(pair: Pair) -> Iterator[Change]:
         if all(segment.self_contained for segment in (*a, *b)):
             a = [segment for segment in a if segment.identity not in identical]
             b = [segment for segment in b if segment.identity not in identical]
-        yield from _compare_partition(pair, topic, partition, a, b)
+        reuse = _choose_reuse(histories, topic)
+        outcome = _compare_partition(pair, topic, partition, a, b, reuse, has_equal_files)
+        histories.add(topic, partition, outcome, has_equal_files=has_equal_files)
+        if has_same_logs and reuse != "always":  # the digests have compared all but the times
+            pair.notes = earlier_notes
+        yield from _describe_outcome(topic, partition, outcome)
+
+
+def _find_other_checksums(a: list[_Segment], b: list[_Segment]) -> set[object]:
+    """Return the identities of equal segments whose records may have other times."""
+    digests = {it.identity: it.checksums_digest for it in b if it.checksums_digest}
+    return {
+        it.identity
+        for it in a
+        if it.checksums_digest and digests.get(it.identity) not in {None, it.checksums_digest}
+    }
+
+
+def _choose_reuse(histories: Histories, topic: str) -> Reuse:
+    if topic in histories.reset:
+        return "always"
+    # A recovery changes the producer of each record, but keeps its time.
+    return "time" if topic in histories.rewritten else "content"
 
 
 def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
     """Read the live segments of one side, by topic and partition."""
     segments = defaultdict(list)
+    sql = "select path, content from files where kind = 'segment_checksums'"
+    checksum_digests = {from_name(path): digest for path, digest in side.query(sql)}
     for row in side.query(_LIVE_SEGMENTS):
         path, topic, partition, base, active, compacted, size = row[:7]
         digest, file_id, undecoded_bytes, self_contained, after_loss, next_base = row[7:]
@@ -149,15 +189,25 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
                 self_contained=self_contained,
                 ref=ref,
                 next_base=None if next_base is None else int(next_base),
+                checksums_digest=checksum_digests.get(ref.checksums_path),
             )
         )
     return segments
 
 
 def _compare_partition(
-    pair: Pair, topic: str, partition: int, a: list[_Segment], b: list[_Segment]
-) -> Iterator[Change]:
-    """Compare the records in the segments ``a`` and ``b`` of one partition."""
+    pair: Pair,
+    topic: str,
+    partition: int,
+    a: list[_Segment],
+    b: list[_Segment],
+    reuse: Reuse,
+    has_equal_files: bool,
+) -> Outcome:
+    """Compare the records in the segments ``a`` and ``b`` of one partition.
+
+    ``has_equal_files`` is set if the sides have records in common that are not in these segments.
+    """
     name = f"{topic}/{partition}"
     sufficient_modes = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
     for side in pair.sides:
@@ -165,15 +215,16 @@ def _compare_partition(
             pair.note_not_compared(
                 f"the records of {name}: {side.label} was built with --records {side.records_mode}"
             )
-            return
+            return Outcome()
     # The files of A help only if B has stored more of each payload than A.
-    lacks_payloads = pair.a.payload_bytes < pair.b.payload_bytes
+    lacks_payloads = pair.a.payload_bytes < pair.b.payload_bytes and reuse != "always"
+    compare_with = partial(_compare_segments, pair, name, a, b, reuse, has_equal_files)
     reader = pair.server.reader if pair.server and lacks_payloads else None
     try:
-        outcome = _compare_segments(pair, name, a, b, reader)
+        outcome = compare_with(reader)
     except ReadRefused as error:
         pair.note_not_compared(f"the payloads of {name} in the log directory: {error}")
-        outcome = _compare_segments(pair, name, a, b, reader=None)
+        outcome = compare_with(None)
     else:
         if outcome.unproven.count:
             pair.note_not_compared(
@@ -181,7 +232,7 @@ def _compare_partition(
                 f"({_format_ranges(outcome.unproven, max_ranges=3)}): a database does not have "
                 f"these records in full; {_advise_on_payloads(pair)}"
             )
-    yield from _describe_outcome(topic, partition, outcome)
+    return outcome
 
 
 def _advise_on_payloads(pair: Pair) -> str:
@@ -200,7 +251,13 @@ def _advise_on_payloads(pair: Pair) -> str:
 
 
 def _compare_segments(
-    pair: Pair, name: str, a: list[_Segment], b: list[_Segment], reader: EvidenceReader | None
+    pair: Pair,
+    name: str,
+    a: list[_Segment],
+    b: list[_Segment],
+    reuse: Reuse,
+    has_equal_files: bool,
+    reader: EvidenceReader | None,
 ) -> Outcome:
     """Compare the fingerprints of both sides. ``reader`` adds the payloads of A to its rows."""
     from_files = all(side.directory is not None for side in pair.sides)
@@ -218,7 +275,11 @@ def _compare_segments(
                 reason = f"after a loss in {side.label}, their offsets are unknown"
                 pair.note_not_compared(f"the records of {name}: {reason}")
                 return Outcome()
-        return compare(*fingerprints, skipped)
+        outcome = compare(*fingerprints, skipped, reuse)
+        # Without checksums, only this shows a topic that was deleted and created again.
+        if reuse == "content" and outcome.differs_throughout and not has_equal_files:
+            return compare(*fingerprints, skipped, "always")
+        return outcome
 
 
 def _skip_segment(pair: Pair, name: str, side: Side, segment: _Segment) -> tuple[int, int]:
@@ -270,10 +331,17 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
             # The hash of bytes is SipHash with 64 bits.
             fingerprints = [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)]
             marker = columns.control_type.is_nonempty | columns.transaction_marker.is_nonempty
-            into.add(columns.offset, fingerprints, marker=marker)
+            if checksums is None or batch.has_older_format:
+                into.add(columns.offset, fingerprints, marker=marker)
+            else:
+                states, slots = check_batch(checksums, batch)
+                into.add(columns.offset, fingerprints, False, marker, states, slots.seconds)
 
     try:
-        with side.directory.open(segment.path) as file:
+        with (
+            side.directory.open(segment.path) as file,
+            open_checksums(side.directory, segment.ref) as checksums,
+        ):
             return side.directory.scan(segment.ref, add_batch).end != "unreadable"
     except UnreadableError:
         return False
@@ -300,7 +368,8 @@ def _fingerprint_rows(
     # ?1 is the payload length that both sides have, and ?2 is true if one lacks the metadata.
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.query(
-        "select record_offset, payload_bytes > ?1 or ?2, "
+        "select checksum_state, coalesce(unixepoch(appended_at), 0), "
+        "    record_offset, payload_bytes > ?1 or ?2, "
         "    coalesce(transaction_marker, control_type) is not null, "
         f"    coalesce(substr(cast({payload} as blob), 1, "
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
@@ -314,9 +383,10 @@ def _fingerprint_rows(
         ((records_without_offset,),) = side.query(sql, segment.file_id)
         if records_without_offset:
             raise _UnknownOffsetsError
-    # The arguments of ``Fingerprints.add``: offset, fingerprint, partial and marker.
+    # The arguments of ``Fingerprints.add``: offset, fingerprint, partial, marker, state and second.
     fingerprints = (
-        (from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows
+        (from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2]), _STATES[state], second)
+        for state, second, *row in rows
     )
     while chunk := list(islice(fingerprints, 20_000)):
         into.add(*zip(*chunk, strict=True))

@@ -21,6 +21,7 @@ from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.console.terminal import format_quantity, format_range
 from cursus.replay import verdict_text
+from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.incident.verdict import lost_json
@@ -45,19 +46,22 @@ _EFFECTS_WORST_FIRST: Final = (
     "recovers",
     "ignores",
 )
+_UNRELATED: Final = "has other records at the same offsets, as if it was deleted and created again"
 
 Table = dict[tuple[Any, ...], dict[str, Any]]
 #: Builds the message for a change from its key and the values of A and B.
 Describer = Callable[[Values, Values | None, Values | None], str]
 
 
-def find_changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Change]:
+def find_changes(
+    pair: Pair, record_changes: Sequence[Change], histories: Histories
+) -> Iterator[Change]:
     """Yield all differences except those of records and files.
 
     A partition that already has one of ``record_changes`` is not reported again.
     """
     if all(side.has_table("partitions") and _lists_all_topics(side) for side in pair.sides):
-        yield from _compare_topics(pair)
+        yield from _compare_topics(pair, histories)
         yield from _compare_partitions(pair, record_changes)
     else:
         pair.note_not_compared("topics and partitions: the reports do not include an inventory")
@@ -66,6 +70,7 @@ def find_changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Chang
     both_have_groups = all(side.has_table("consumer_groups") for side in pair.sides)
     if both_have_groups and pair.can_read_tree(layout.INTERNAL_TOPIC):
         yield from _compare_groups(pair)
+        yield from _compare_offsets(pair, histories)
     else:
         pair.note_not_compared(
             f"groups and committed offsets: not all of {layout.INTERNAL_TOPIC} is known"
@@ -130,14 +135,27 @@ def _compare_groups(pair: Pair) -> Iterator[Change]:
         values="state epoch topic partition_count",
         describe=partial(_describe_group, growths),
     )
-    yield from _compare_table(
-        pair,
-        subject="offset",
-        table="committed_offsets",
-        key="group_name topic partition",
-        values="committed_offset",
-        describe=_describe_offset,
+
+
+def _compare_offsets(pair: Pair, histories: Histories) -> Iterator[Change]:
+    """Offsets in different logs are not ahead of each other, or equal. One replaces the other."""
+    key = "group_name topic partition"
+    first, second = (
+        _read_table(side, "committed_offsets", key, "committed_offset") for side in pair.sides
     )
+    unrelated = histories.list_unrelated()
+    for row_key in sorted({*first, *second}):
+        _, topic, partition = row_key
+        a, b = first.get(row_key), second.get(row_key)
+        replacements = [(a, b)]
+        if a and b:
+            lower = min(a["committed_offset"], b["committed_offset"])
+            if topic in unrelated or histories.has_diverged_before(topic, partition, lower):
+                replacements = [(a, None), (None, b)]
+        place = dict(zip(key.split(), row_key, strict=True))
+        for old, new in replacements:
+            if old != new:
+                yield Change("offset", place, old, new, _describe_offset(place, old, new))
 
 
 def _lists_all_topics(side: Side) -> bool:
@@ -171,12 +189,6 @@ def _compare_table(
 ) -> Iterator[Change]:
     """Yield a change for each row of ``table`` that differs between the sides."""
     first, second = (_read_table(side, table, key, values) for side in pair.sides)
-    return _compare_rows(subject, key, first, second, describe)
-
-
-def _compare_rows(
-    subject: str, key: str, first: Table, second: Table, describe: Describer
-) -> Iterator[Change]:
     for row_key in sorted({*first, *second}):
         a, b = first.get(row_key), second.get(row_key)
         if a != b:
@@ -210,7 +222,7 @@ def _describe_change(name: str, a: Values | None, b: Values | None) -> str:
 # -- topics ------------------------------------------------------------------------------
 
 
-def _compare_topics(pair: Pair) -> Iterator[Change]:
+def _compare_topics(pair: Pair, histories: Histories) -> Iterator[Change]:
     unknown_topics_sql = "select 1 from topics where state = 'unknown'"
     without_manifest = [
         side for side in pair.sides if side.coverage is None and any(side.query(unknown_topics_sql))
@@ -232,12 +244,17 @@ def _compare_topics(pair: Pair) -> Iterator[Change]:
     first, second = (_read_table(side, "topics", "topic", columns) for side in pair.sides)
     for row in (*first.values(), *second.values()):
         row |= {name: tuple(json.loads(row[name])) for name in _ACCESS_LISTS if row.get(name)}
-    topic_changes = _compare_rows("topic", "topic", first, second, _describe_topic)
-    return (item for item in topic_changes if pair.can_read(item.key["topic"]))
+    unrelated = histories.list_unrelated()
+    for (topic,) in sorted({*first, *second}):
+        a, b = first.get((topic,)), second.get((topic,))
+        if (a != b or topic in unrelated) and pair.can_read(topic):
+            message = _describe_topic(f"topic {topic}", a, b, is_unrelated=topic in unrelated)
+            yield Change("topic", {"topic": topic}, a, b, message)
 
 
-def _describe_topic(key: Values, a: Values | None, b: Values | None) -> str:
-    name = f"topic {key['topic']}"
+def _describe_topic(name: str, a: Values | None, b: Values | None, *, is_unrelated: bool) -> str:
+    if a == b:
+        return f"{name} {_UNRELATED}"
     if a and b and a["state"] != b["state"] and "undeclared" in (a["state"], b["state"]):
         return f"{name}: state changes from {a['state']} to {b['state']}"
     # Each truncation of a topic increases its lifecycle epoch.
@@ -245,6 +262,8 @@ def _describe_topic(key: Values, a: Values | None, b: Values | None) -> str:
     if before and after and before != after:
         meaning = "a truncation is undone" if after < before else "the topic was truncated"
         return f"{_describe_change(name, a, b)} ({meaning})"
+    if is_unrelated:
+        return f"{_describe_change(name, a, b)} (it {_UNRELATED})"
     return _describe_change(name, a, b)
 
 

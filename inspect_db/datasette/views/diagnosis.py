@@ -22,7 +22,7 @@ from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
 from inspect_db.sql import restores
 from inspect_db.values import SIGNED_MAX
-lazy from inspect_db.datasette.comparison import get_comparison
+lazy from inspect_db.datasette.comparison import StillRunning, get_comparison
 lazy from inspect_db.pages.diagnosis.comparison import describe_comparison
 
 #: ``way_out``, as a table and as a template variable, means the recovery steps.
@@ -63,7 +63,10 @@ async def handle_comparison(datasette: Any, request: Any) -> Any:
         result = await get_comparison(datasette, database.name) if database else None
     except PageNotFound as error:
         urls = page_urls(datasette, database)
-        return error_response(datasette, request.path, str(error), error.status, urls)
+        response = error_response(datasette, request.path, str(error), error.status, urls)
+        if isinstance(error, StillRunning):
+            response.headers |= {"Refresh": "1", "Retry-After": "1"}
+        return response
 
     def show(page: Page) -> Any:
         if result is None:

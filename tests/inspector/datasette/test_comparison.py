@@ -13,6 +13,7 @@ from support.topic_epochs import World
 import inspect_db
 from inspect_db import diff
 from inspect_db.datasette import databases, server
+from inspect_db.failure import Failure
 
 PAGE = "/-/cursus/a/compare"
 
@@ -95,6 +96,24 @@ def test_a_long_comparison_outlives_its_request(paths, monkeypatch):
     assert site.get(PAGE).status_code == 503
     release.set()
     assert (site.json(f"{PAGE}.json")["result"], compare.call_count) == ("equal", 1)
+
+
+@pytest.mark.slow
+def test_a_long_comparison_that_fails_says_so_before_it_starts_again(paths, monkeypatch):
+    release = threading.Event()
+
+    def fail(*_):
+        release.wait()
+        raise Failure("the disk is full")
+
+    monkeypatch.setattr(diff, "compare", Mock(side_effect=fail))
+    site = serve(paths, milliseconds=1000)
+    assert site.get(PAGE).headers["refresh"] == "1"
+    release.set()
+    for calls in (1, 2):
+        response = site.get(PAGE)
+        assert "the disk is full" in response.text
+        assert ("refresh" in response.headers, diff.compare.call_count) == (False, calls)
 
 
 def test_a_backup_with_the_same_file_name_is_served_without_the_evidence(

@@ -1,0 +1,58 @@
+"""Write a store and its backup, in which the offsets of ``orders`` come to mean other records."""
+
+import shutil
+from dataclasses import dataclass
+
+from cursus.formats.record import Record
+from support.timed_stores import TimedStore
+
+
+@dataclass(frozen=True)
+class Story:
+    """100 records are sent to partition 0, and backed up. ``billing`` has committed ``read``.
+
+    After the ``change``, which is ``pause`` seconds later, ``count`` records are sent to
+    partition 0. ``billing`` then commits ``read`` again.
+    """
+
+    change: str
+    count: int = 40
+    pause: int = 60
+    partitions: int = 2
+    same_payloads: bool = False
+    checksums: bool = True
+    read: int = 30
+
+
+def write_story(folder, story):
+    """Return the log directory and the backup. A ``restore`` goes back to the first 20 records."""
+    store, backup, earlier = TimedStore(folder / "logs"), folder / "backup", folder / "earlier"
+
+    def send(storage, text, count):
+        storage.publish("orders", 0, [Record(payload=b"%s %03d" % (text, n)) for n in range(count)])
+
+    def commit(storage, partitions):
+        storage.register_group("billing", "orders", partitions)
+        storage.commit_offsets("billing", "orders", {0: story.read})
+
+    with store.running(times=story.checksums) as storage:
+        storage.create_topic("orders", {"partitions": 2})
+        send(storage, b"old", 20)
+    shutil.copytree(store.log_dir, earlier)
+    with store.running(times=story.checksums) as storage:
+        storage.publish("orders", 0, [Record(payload=b"old %03d" % n) for n in range(20, 100)])
+        commit(storage, 2)
+    shutil.copytree(store.log_dir, backup)
+    if story.change == "restore":
+        shutil.rmtree(store.log_dir)
+        earlier.rename(store.log_dir)
+    store.second = story.pause
+    with store.running(times=story.checksums) as storage:
+        if story.change == "truncate":
+            storage.truncate_topic("orders", storage.topics["orders"].revision)
+        elif story.change == "recreate":
+            storage.delete_topic("orders")
+            storage.create_topic("orders", {"partitions": story.partitions})
+        send(storage, b"old" if story.same_payloads else b"new", story.count)
+        commit(storage, story.partitions)
+    return store.log_dir, backup

@@ -15,8 +15,9 @@ character as an escape, so :class:`TextFilter` looks for those spellings too.
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from itertools import dropwhile
+from typing import Final, NamedTuple
 
 lazy import numpy as np
 
@@ -40,8 +41,17 @@ _BLOCK_BYTES: Final = 1 << 20
 _CHUNK_BYTES: Final = 8 * _BLOCK_BYTES
 #: The pattern for escapes covers only this many characters. The query checks the whole text.
 _MAX_PATTERN_CHARACTERS: Final = 200
+_OUTSIDE: Final = "the database has records outside their file; build it again"
 #: The position of a frame, and the number of a record in it.
 Address = tuple[int, int]
+
+
+class RecordPlace(NamedTuple):
+    """Where a search stops or begins: a file, and an :data:`Address` in it."""
+
+    file_id: int
+    position: int
+    item: int = 0
 
 
 class TextFilter:
@@ -139,7 +149,10 @@ class Chunk:
 
 
 class ChunkReader:
-    """Reads the files of a table chunk by chunk, for the rows that meet the SQL ``row_filter``."""
+    """Reads the files of a table chunk by chunk, for the rows that meet the SQL ``row_filter``.
+
+    It leaves out the records before ``start``.
+    """
 
     def __init__(
         self,
@@ -147,11 +160,13 @@ class ChunkReader:
         reader: EvidenceReader | None,
         table: SearchedTable,
         row_filter: str = "true",
+        start: RecordPlace | None = None,
     ) -> None:
         self.connection = connection
         self.reader = reader
         self.table = table
         self.row_filter = row_filter
+        self._start = start
         ((self._stored_bytes,),) = connection.execute("select payload_bytes from build").fetchall()
         self._range_sql = (
             f"from {table.record_table} "
@@ -160,20 +175,45 @@ class ChunkReader:
 
     def iter_ranges(self) -> Iterator[Chunk]:
         """Yield the chunks without payloads, in the order of topics, partitions and offsets."""
-        for file_id, path, max_payload_bytes in self.connection.execute(
-            self.table.files_sql
-        ).fetchall():
-            yield from self._split(
-                Chunk(file_id, from_name(path), max_payload_bytes, start=0, end=1 << 62),
-                _CHUNK_BYTES,
-            )
+        files = self._list_files()
+        if start := self._start:
+            files = list(dropwhile(lambda file: file.file_id != start.file_id, files))
+            files[:1] = [replace(file, start=start.position) for file in files[:1]]
+        for file in files:
+            yield from self._split(file, _CHUNK_BYTES)
+
+    def _list_files(self) -> list[Chunk]:
+        """One chunk for each whole file."""
+        rows = self.connection.execute(self.table.files_sql).fetchall()
+        return [Chunk(file_id, from_name(path), size, 0, 1 << 62) for file_id, path, size in rows]
 
     def iter_candidates(self, text_filter: TextFilter) -> Iterator[Chunk]:
         """Yield the chunks with their payloads."""
         for chunk in self.iter_ranges():
-            # The file is needed only if a payload can be longer than what the database stores.
-            reader = self.reader if chunk.max_payload_bytes > self._stored_bytes else None
-            yield from self._read_candidates(chunk, reader, text_filter)
+            reader = self.reader if self._needs_file(chunk) else None
+            for part in self._read_candidates(chunk, reader, text_filter):
+                # A search can begin in the middle of a frame of the journal.
+                if self._start and self._start.file_id == part.file_id:
+                    first = self._start.position, self._start.item
+                    part.payloads = {at: data for at, data in part.payloads.items() if at >= first}
+                yield part
+
+    def _needs_file(self, chunk: Chunk) -> bool:
+        """Can a payload be longer than what the database stores?"""
+        return bool(chunk.max_payload_bytes > self._stored_bytes)
+
+    def needs_files(self) -> bool:
+        """Does a search take some of its payloads from the log directory?"""
+        return self.reader is not None and any(map(self._needs_file, self._list_files()))
+
+    def count_before(self, place: RecordPlace) -> int:
+        """The number of records before the frame at ``place``."""
+        total = 0
+        for file in self._list_files():
+            if file.file_id == place.file_id:
+                return total + self.count(replace(file, end=place.position))
+            total += self.count(file)
+        return total
 
     def count_all(self) -> int:
         """The number of all records."""
@@ -251,7 +291,7 @@ class ChunkReader:
             self.connection, reader, chunk.file_id, chunk.start, end_row[0] - chunk.start
         )
         if not excerpt:
-            raise ReadRefused("the database has records outside their file; build it again")
+            raise ReadRefused(_OUTSIDE)
         chunk.has_file_grown = excerpt.has_file_grown
         if self.table is JOURNAL:
             sql = f"select position, item, payload_bytes {self._range_sql} order by position"
@@ -272,6 +312,22 @@ class ChunkReader:
         if excerpt.has_file_grown and not excerpt.is_verified:
             for position, _ in chunk.payloads:
                 read_frame(self.connection, reader, chunk.file_id, position)
+
+
+def read_staged_payloads(
+    connection: SqlConnection, reader: EvidenceReader, file_id: int, position: int
+) -> dict[Address, bytes]:
+    """The payloads of the records in one frame of the journal. Raises :class:`ReadRefused`."""
+    where, frame = "where file_id = ? and position = ?", (file_id, position)
+    rows = connection.execute(
+        f"select position, item, payload_bytes from staged_records {where}", frame
+    ).fetchall()
+    if not rows:
+        return {}
+    (length,) = connection.execute(f"select length from journal_frames {where}", frame).fetchone()
+    if (excerpt := read(connection, reader, file_id, position, length)) is None:
+        raise ReadRefused(_OUTSIDE)
+    return dict(_journal_payloads(excerpt, rows))
 
 
 def _frame_body(excerpt: Excerpt, position: int) -> bytes:

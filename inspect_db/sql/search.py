@@ -20,13 +20,13 @@ records of an aborted transaction may be only in the transaction journal (``not 
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from itertools import chain
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 import apsw.ext
@@ -41,7 +41,15 @@ from inspect_db.sql import checks, name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
 from inspect_db.sql.notes import causes, payloads
-from inspect_db.sql.payload_scan import JOURNAL, LOGS, Chunk, ChunkReader, TextFilter
+from inspect_db.sql.payload_scan import (
+    JOURNAL,
+    LOGS,
+    Address,
+    Chunk,
+    ChunkReader,
+    RecordPlace,
+    TextFilter,
+)
 from inspect_db.sql.python_values import CollectionText, NumberText
 from inspect_db.values import SqlName, SqlValue, from_name, name_bytes, to_sql_name
 
@@ -61,18 +69,31 @@ _POSITIONS_PER_STATEMENT: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The result of a search. ``stopped`` is true if a limit has ended the search.
+    """The result of a search. If a limit has ended it, ``stopped_at`` is where it can continue.
 
     ``gaps`` are those of the ``notes`` that say what was not searched. ``values`` has the stored
-    form of the parameters.
+    form of the parameters. ``needs_files`` says that payloads came from the log directory.
     """
 
     columns: tuple[str, ...]
     rows: Iterator[tuple[SqlValue, ...]]
     notes: tuple[str, ...]
-    stopped: bool = False
+    stopped_at: RecordPlace | None = None
     gaps: tuple[str, ...] = ()
     values: Mapping[str, SqlValue] = field(default_factory=dict)
+    needs_files: bool = False
+
+    @property
+    def stopped(self) -> bool:
+        """Has a limit ended the search?"""
+        return self.stopped_at is not None
+
+
+class _Stop(NamedTuple):
+    """Where a limit has ended a search, and the note that says so."""
+
+    place: RecordPlace
+    note: str
 
 
 def is_search(query: NamedQuery, arguments: Mapping[str, object]) -> bool:
@@ -91,6 +112,7 @@ def run_search(
     query: NamedQuery,
     arguments: Mapping[str, SqlName],
     *,
+    start: RecordPlace | None = None,
     max_rows: int | None = None,
     seconds: float = math.inf,
     escaped: bool = False,
@@ -98,8 +120,9 @@ def run_search(
 ) -> SearchResult:
     """Check and run a search by key or text, without the note on the journal.
 
-    The search ends after ``max_rows`` rows or about ``seconds``. It skips the records that do not
-    meet the SQL condition ``row_filter``. Raises :class:`QueryError`.
+    A search for a text begins at ``start``. Each search ends after ``max_rows`` rows or about
+    ``seconds``. It skips the records that do not meet the SQL condition ``row_filter``. Raises
+    :class:`QueryError`.
 
     ``escaped`` says that the arguments may contain the backslash escapes that the web pages print.
     """
@@ -111,14 +134,13 @@ def run_search(
         chunks = ChunkReader(
             connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, row_filter
         )
-        result_rows, stop_notes = _run_by_chunks(
-            chunks, query, values, row_limit, started + seconds
-        )
+        result_rows, stop = _run_by_chunks(chunks, query, values, row_limit, started + seconds)
+        stop_notes = (stop.note,) if stop else ()
         return SearchResult(
             _result_columns(query),
             iter(result_rows),
             notes=(*stop_notes, *messages),
-            stopped=bool(stop_notes),
+            stopped_at=stop.place if stop else None,
             gaps=stop_notes,
             values=values,
         )
@@ -131,10 +153,12 @@ def run_search(
         {**arguments, "text": b""},
         escaped=escaped,
     )
-    chunks = ChunkReader(connection, reader, SEARCHES[query.name], row_filter)
+    read_chunks = partial(ChunkReader, connection, reader, SEARCHES[query.name], row_filter)
+    chunks = read_chunks(start)
     with _translate_full_disk():
         if isinstance(text, str):
-            text, lookup_notes = _resolve_text(chunks, text, escaped, started + seconds / 2)
+            # All records decide what the text means, so that it is the same after any ``start``.
+            text, lookup_notes = _resolve_text(read_chunks(), text, escaped, started + seconds / 2)
             messages += lookup_notes
         values["text"] = text = to_sql_name(text)
         search = _Search(chunks, query, text)
@@ -146,9 +170,10 @@ def run_search(
         _result_columns(query),
         result,
         notes=tuple(messages),
-        stopped=bool(search.stop_note),
+        stopped_at=search.stop.place if search.stop else None,
         gaps=gaps,
         values=values,
+        needs_files=chunks.needs_files(),
     )
 
 
@@ -158,10 +183,10 @@ def _run_by_chunks(
     values: Mapping[str, SqlValue],
     max_rows: float,
     deadline: float,
-) -> tuple[list[tuple[SqlValue, ...]], tuple[str, ...]]:
+) -> tuple[list[tuple[SqlValue, ...]], _Stop | None]:
     """Run a query that needs no payloads, chunk by chunk.
 
-    Return its rows, and a note if a limit has stopped it.
+    Return its rows, and where a limit has stopped it.
     """
     table = chunks.table.name
     position_column = _result_columns(query).index("position")
@@ -172,38 +197,31 @@ def _run_by_chunks(
         f"select * from ({query.sql}\n) order by position"
     )
     result_rows: list[tuple[SqlValue, ...]] = []
-    searched: list[Chunk] = []
-    for chunk in chunks.iter_ranges():
-        if searched and time.monotonic() > deadline:
-            return result_rows, (_format_stop_note(chunks, searched, chunk, chunk.start),)
+    for number, chunk in enumerate(chunks.iter_ranges()):
+        if number and time.monotonic() > deadline:
+            return result_rows, _stop_at(chunks, chunk, (chunk.start, 0))
         bounds = {"file_id": chunk.file_id, "start": chunk.start, "end": chunk.end}
         for row in chunks.connection.execute(sql, {**values, **bounds}).fetchall():
             if len(result_rows) >= max_rows:
-                return result_rows, (
-                    _format_stop_note(chunks, searched, chunk, row[position_column], max_rows),
-                )
+                return result_rows, _stop_at(chunks, chunk, (row[position_column], 0), max_rows)
             result_rows.append(tuple(row))
-        searched.append(chunk)
-    return result_rows, ()
+    return result_rows, None
 
 
-def _format_stop_note(
-    chunks: ChunkReader,
-    searched: Iterable[Chunk],
-    chunk: Chunk,
-    position: int,
-    max_rows: float | None = None,
-) -> str:
-    """The note on a search that has ended at its time limit, or else after ``max_rows`` rows."""
-    searched_count = sum(map(chunks.count, (*searched, replace(chunk, end=position))))
+def _stop_at(
+    chunks: ChunkReader, chunk: Chunk, address: Address, max_rows: float | None = None
+) -> _Stop:
+    """Describe a search that has ended at its time limit, or else after ``max_rows`` rows."""
+    place = RecordPlace(chunk.file_id, *address)
     limit_name = (
         "time limit" if max_rows is None else f"limit of {format_quantity(int(max_rows), 'row')}"
     )
-    return (
-        f"the search stopped at its {limit_name}, after {searched_count:,} of "
-        f"{format_quantity(chunks.count_all(), 'record')}, at byte {position:,} of {chunk.path}. "
-        "`inspect-db query` has no such limit."
+    note = (
+        f"the search stopped at its {limit_name}, after {chunks.count_before(place):,} of "
+        f"{format_quantity(chunks.count_all(), 'record')}, "
+        f"at byte {place.position:,} of {chunk.path}. `inspect-db query` has no such limit."
     )
+    return _Stop(place, note)
 
 
 @cache
@@ -270,7 +288,7 @@ def _resolve_text(
 
 @dataclass
 class _Search:
-    """A search for one text. ``stop_note`` is the note that says where a limit has ended it.
+    """A search for one text. ``stop`` says where a limit has ended it.
 
     The counts and errors of unreadable files are by file ID.
     """
@@ -278,7 +296,7 @@ class _Search:
     chunks: ChunkReader
     query: NamedQuery
     text: SqlName
-    stop_note: str = ""
+    stop: _Stop | None = None
     _grown_file_ids: set[int] = field(default_factory=set)
     _unsearched_counts: Counter[int] = field(default_factory=Counter)
     _read_errors: dict[int, str] = field(default_factory=dict)
@@ -297,10 +315,9 @@ class _Search:
             [name_bytes(self.text)], self.text if isinstance(self.text, str) else ""
         )
         remaining = max_rows
-        searched: list[Chunk] = []
-        for chunk in self.chunks.iter_candidates(text_filter):
-            if searched and time.monotonic() > deadline:
-                self.stop_note = _format_stop_note(self.chunks, searched, chunk, chunk.start)
+        for number, chunk in enumerate(self.chunks.iter_candidates(text_filter)):
+            if number and time.monotonic() > deadline:
+                self.stop = _stop_at(self.chunks, chunk, (chunk.start, 0))
                 return
             if chunk.has_file_grown:
                 self._grown_file_ids.add(chunk.file_id)
@@ -313,14 +330,10 @@ class _Search:
                     address: chunk.payloads[address] for address in addresses[: int(remaining)]
                 }
                 self._copy_rows(chunk)
-                stop_position, _ = addresses[int(remaining)]
-                self.stop_note = _format_stop_note(
-                    self.chunks, searched, chunk, stop_position, max_rows
-                )
+                self.stop = _stop_at(self.chunks, chunk, addresses[int(remaining)], max_rows)
                 return
             remaining -= len(chunk.payloads)
             self._copy_rows(chunk)
-            searched.append(replace(chunk, payloads={}))
 
     def _copy_rows(self, chunk: Chunk) -> None:
         """Copy the candidate rows of a chunk, with their payloads, to the temporary database."""
@@ -366,8 +379,8 @@ class _Search:
     def iter_notes(self) -> Iterator[str]:
         """What the search has not covered."""
         chunks = self.chunks
-        if self.stop_note:
-            yield self.stop_note
+        if self.stop:
+            yield self.stop.note
         if chunks.reader is None:
             yield from filter(
                 None,

@@ -19,6 +19,7 @@ lazy from inspect_db.sql.catalogue import (
     group_by_occasion,
     named_queries,
 )
+lazy from inspect_db.sql.plain_statements import form_sql
 
 
 def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
@@ -43,7 +44,7 @@ def command(name: str | None, as_json: bool) -> None:
     """
     queries = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
-        write_json([query.json() for query in queries])
+        write_json([query.json() | {"sql": form_sql(query)} for query in queries])
     elif name is None:
         list_queries()
         sys.stdout.flush()

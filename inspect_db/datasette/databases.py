@@ -16,14 +16,11 @@ from typing import Any, Final
 from inspect_db import sources
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.jobs import EvidenceConnection, Signature, signature
-from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.db import database as database_files
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused
 from inspect_db.failure import Failure
 from inspect_db.migrations import READABLE_VERSIONS
 from inspect_db.sql import functions
-from inspect_db.sql.catalogue import QueryError, parse_integer_parameter, parse_time_parameter
-from inspect_db.values import SqlValue
 
 #: Name of the plugin in Datasette. It is the name of the Python distribution.
 PLUGIN: Final = "cursus-storage"
@@ -112,9 +109,6 @@ def prepare_connection(connection: Any, datasette: Any, name: str) -> None:
     functions.register(
         connection, reader_of(datasette, name), partial(_register_function, connection)
     )
-    _register_function(connection, "cursus_name", parse_form_name, 1)
-    _register_function(connection, "cursus_time", parse_form_time, 1)
-    _register_function(connection, "cursus_number", parse_form_number, 2)
     connection.execute("pragma query_only = 1")
     connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
@@ -153,7 +147,7 @@ def _register_function(
     def call(*values: Any) -> Any:
         try:
             return function(*values)
-        except (ReadRefused, QueryError) as error:
+        except ReadRefused as error:
             if not isinstance(connection, EvidenceConnection):
                 raise
             # If the exception were raised here, SQLite would replace its message.
@@ -188,21 +182,3 @@ def _authorize(
         settable = second is None or name in _SETTABLE or name in _TABLE_PRAGMAS
         return sqlite3.SQLITE_OK if name in _PRAGMAS and settable else sqlite3.SQLITE_DENY
     return sqlite3.SQLITE_OK if action in _ALLOWED else sqlite3.SQLITE_DENY
-
-
-# -- values from forms -------------------------------------------------------------------------
-
-
-def parse_form_name(text: Any) -> SqlValue:
-    """Convert a name from text to its stored form. Empty text becomes null."""
-    return unescape_form_name(str(text)) if text not in {None, ""} else None
-
-
-def parse_form_time(text: Any) -> SqlValue:
-    """Convert a time to its stored form. Empty text becomes null. Raises :class:`QueryError`."""
-    return parse_time_parameter("a parameter", str(text)) if text not in {None, ""} else None
-
-
-def parse_form_number(text: Any, default: Any) -> SqlValue:
-    """Convert text to a number, and empty text to ``default``. Raises :class:`QueryError`."""
-    return parse_integer_parameter("a parameter", str(text)) if text not in {None, ""} else default

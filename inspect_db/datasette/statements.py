@@ -4,10 +4,10 @@ An ``AdaptedStatement`` is SQL that may have been rewritten to suit its paramete
 """
 
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
-from itertools import chain
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 from typing import Any, Final
 
 import datasette
@@ -15,16 +15,17 @@ from datasette.database import Results
 from datasette.utils.asgi import BadRequest
 
 from inspect_db.datasette import csv_files, queries
+from inspect_db.datasette.next_rows import Place, RowRange, read_place
 from inspect_db.datasette.request_state import (
     MAX_RESPONSE_BYTES,
     RequestState,
     memory_budget,
 )
-from inspect_db.db.database import ReadableFile
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SearchResult
+from inspect_db.sql.statement import NoteFinder, prepare_statement
 
 #: What a number, and each row, counts towards the memory limits in a long download.
 _VALUE_BYTES: Final = 16
@@ -123,6 +124,8 @@ class FetchOptions:
     fetch_all: bool
     #: Will each row become a JSON object with the column names as its keys?
     keyed: bool
+    #: The number of rows that earlier responses have had.
+    skip: int = 0
 
 
 def run_statement(
@@ -132,7 +135,9 @@ def run_statement(
     # Close the cursor here. Otherwise, the garbage collector could close it in another thread,
     # and that thread would have to wait for the next query of this connection.
     with closing(connection.execute(statement.sql, values)) as cursor:
-        rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
+        rows, truncated = _fetch(
+            islice(cursor, options.skip, None), options.max_rows, request, options.fetch_all
+        )
         # Datasette 1.0 converts the rows to its own class, but only if the first one needs that.
         results = Results(rows, truncated, cursor.description)
         if request is not None and request.csv and not request.query:
@@ -141,21 +146,28 @@ def run_statement(
 
 
 def _convert_search_result(
-    connection: sqlite3.Connection, result: SearchResult, options: FetchOptions
-) -> Results:
+    connection: sqlite3.Connection, result: SearchResult, start: Place, options: FetchOptions
+) -> tuple[Results, Place | None]:
+    """Return the rows of a search that fit into a response, and the place of the next ones."""
     # Datasette expects the rows of sqlite3, which take their names from a cursor.
     names = ", ".join(f'null as "{column}"' for column in result.columns)
+    skipped = sum(1 for _ in islice(result.rows, start.skip))
     with closing(connection.execute(f"select {names}")) as cursor:
         converted = (sqlite3.Row(cursor, row) for row in result.rows)
         rows, truncated = _fetch(converted, options.max_rows, options.request, options.fetch_all)
-        return Results(rows, truncated or result.stopped, cursor.description)
+        results = Results(rows, truncated or result.stopped, cursor.description)
+    following = start.after(len(rows))
+    if truncated:  # not all hits fit, so the next response repeats this part of the search
+        return results, following
+    if result.stopped:
+        return results, replace(following, skip=start.skip - skipped, record=result.stopped_at)
+    return results, None
 
 
 @dataclass
 class ClientQuery:
     """A statement whose SQL or parameters can come from the client."""
 
-    file: ReadableFile
     sql: str
     params: Any
     request: RequestState
@@ -163,37 +175,66 @@ class ClientQuery:
     may_read_files: bool
     #: Notes can reveal data, so they wait here until the query has passed the permission check.
     pending: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
+    file: object = None
+
+    def list_note_finders(self, rows: Sequence[Any]) -> list[NoteFinder]:
+        """The searches for notes on a result with these rows."""
+        return queries.list_note_finders(
+            self.sql, rows, self.pending, self.options.seconds, self.may_read_files
+        )
 
     def run(self, connection: sqlite3.Connection) -> Results:
-        """Run the statement as a named query if it is one, and otherwise as ordinary SQL."""
+        """Run the statement. A query of the client continues at the place that ``_next`` names."""
         request, options = self.request, self.options
-        if options.is_main_query and isinstance(self.params, dict):
-            named = queries.prepare_named_query(
-                connection,
-                request.table,
-                self.sql,
-                self.params,
-                self.pending,
-                export=request.export,
-                max_rows=None if options.fetch_all else options.max_rows,
-                seconds=options.seconds,
-                may_read_files=self.may_read_files,
-            )
-            if isinstance(named, SearchResult):  # a search has already run
-                return _convert_search_result(connection, named, options)
-            if named is not None:
-                return run_statement(connection, *named, options)
-        is_client_sql = request.pool == "sql" and request.table in {"", "-"}
-        statement, values = queries.prepare_statement(
-            connection, self.sql, self.params, entered_as_text=is_client_sql
+        if not (options.is_main_query and request.is_unpaginated and isinstance(self.params, dict)):
+            return self._run_sql(connection, options)
+        start = read_place(connection, self.params.get("_next"))
+        options = replace(options, skip=start.skip)
+        named = queries.prepare_named_query(
+            connection,
+            request.table,
+            self.sql,
+            self.params,
+            self.pending,
+            start=start,
+            export=request.export,
+            max_rows=None if options.fetch_all else options.max_rows,
+            seconds=options.seconds,
+            may_read_files=self.may_read_files,
         )
-        self.pending.notes += statement.notes
-        if isinstance(values, dict):
-            self.pending.values = values
-        results = run_statement(connection, statement, values, options)
+        if isinstance(named, SearchResult):  # a search has already run
+            results, following = _convert_search_result(connection, named, start, options)
+        else:
+            if named is None:
+                results = self._run_sql(connection, options)
+            else:
+                results = run_statement(connection, *named, options)
+            following = start.after(len(results.rows)) if results.truncated else None
+        if following == start:  # no row has fitted, so the next response would be this one
+            following = start.after(1)
+            self.pending.notes.append(
+                f"row {following.rows_before:,} is left out, because it has more than "
+                f"{MAX_RESPONSE_BYTES >> 20} MiB. `inspect-db query` prints it."
+            )
+        request.response.rows = RowRange(start, len(results.rows), following)
+        return results
+
+    def _run_sql(self, connection: sqlite3.Connection, options: FetchOptions) -> Results:
+        """Run a statement that is not a named query."""
+        request = self.request
+        is_client_sql = request.pool == "sql" and request.table in {"", "-"}
+        values = {} if self.params is None else self.params
+        if not isinstance(values, Mapping):  # only Datasette's own lookups pass a list
+            return run_statement(connection, AdaptedStatement(self.sql, {}), values, options)
+        statement = self.pending.statement = prepare_statement(
+            connection,
+            self.sql,
+            dict(values.items()),
+            entered_as_text=is_client_sql,
+            is_generated=not is_client_sql,
+        )
+        self.pending.notes += statement.adapted.notes
+        results = run_statement(connection, statement.adapted, statement.values, options)
         if options.is_main_query:  # Datasette puts the column of a filter in double quotes too
             self.pending.notes[:0] = notes_on_quoted_names(connection, self.sql)
-        # Reject SQL that uses a column for which the build had no data.
-        if options.is_main_query and is_client_sql:
-            queries.require_available_columns(connection, self.file, self.sql)
         return results

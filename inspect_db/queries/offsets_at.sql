@@ -8,7 +8,7 @@
 --   shown. Groups and partitions without a commit on disk for that time have no row, but a note
 --   lists them.
 -- if commits are missing: An offset at this time can be too low or missing
--- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
+-- parameter moment: A time, for example 2026-09-08T08:00:00Z. A day, minute or second means its beginning. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.
 /*<*/with begun as materialized (
     select group_name, topic, max(epoch) as epoch, max(last_revision) as at_most,

@@ -19,7 +19,7 @@ select
     appended_at
 from records
 where /*<*/instr(cast(payload as blob), cast(:text as blob)) > 0
-   or typeof(payload) = 'text' and typeof(:text) = 'text' and instr(payload, '\') and (
+   or instr(payload, '\') and typeof(payload) = 'text' and typeof(:text) = 'text' and (
     -- The whole payload is read as one JSON string, which resolves its escapes in place.
     select iif(json_valid(string), instr(json_extract(string, '$'), :text), 0)
     from (

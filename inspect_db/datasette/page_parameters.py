@@ -15,7 +15,7 @@ _PARAMETERS: Final[dict[str, tuple[str, ...]]] = {
     "compare": ("only", "page"),
     "group": ("axis", "since", "until"),
     "partition": ("page",),
-    "record": ("item", "offset"),
+    "record": ("item", "offset", "byte"),
     "records": ("offset", "key", "transaction", "order", "as", *_RECORDS),
     "search": ("q",),
     "timeline": (*FIELDS, "files", "fold", "start", "skip"),
@@ -26,6 +26,11 @@ _PARAMETERS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "transaction": ("as", "page"),
 }
+#: What users type into forms. The other parameters come from links and from lists of choices.
+TYPED: Final = (
+    *("since", "until", "offset", "partition", "key", "producer", "text", "who", "topic"),
+    *("where", "value", "field", "path"),
+)
 _REPEATABLE: Final = ("field", "path")
 _PARTNERS: Final = {"position": "file", "where": "value"}
 

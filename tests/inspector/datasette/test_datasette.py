@@ -180,7 +180,7 @@ def test_other_databases_are_left_alone(mixed: Site) -> None:
         len(mixed.json("/small.json")["queries"]) == len(SERVED) + 1
     )  # payload_search answers with a sentence
     assert type(mixed.datasette.databases["foreign"]).__name__ == "Database"
-    assert mixed.refusal("foreign", "select cursus_name('a')") == "no such function: cursus_name"
+    assert mixed.refusal("foreign", "select payload(1, 0)") == "no such function: payload"
     metadata = mixed.json("/-/metadata.json")
     assert list(metadata["databases"]) == ["small"]
 

@@ -14,6 +14,7 @@ from inspect_db.schema import (
     schema_scripts,
 )
 from inspect_db.sql.catalogue import NamedQuery, named_queries
+from inspect_db.sql.plain_statements import form_sql
 
 
 def _cell(text: str) -> str:
@@ -99,7 +100,7 @@ def _query(query: NamedQuery) -> list[str]:
             lines.append(f"| `{item.name}` | {_cell(item.help)} | {default} |")
         lines.append("")
     lines.append(
-        f"<details><summary>SQL</summary>\n\n```sql\n{query.sql.strip()}\n```\n\n</details>\n"
+        f"<details><summary>SQL</summary>\n\n```sql\n{form_sql(query)}\n```\n\n</details>\n"
     )
     return lines
 
@@ -110,7 +111,8 @@ def queries_page(note: str) -> str:
         "# Named queries\n",
         note,
         "`inspect-db query DATABASE NAME -p parameter=value` runs one; `inspect-db queries`\n"
-        "lists them.\n",
+        "lists them. To run the SQL of a query with `--sql`, pass each of its parameters, and an\n"
+        "empty text for one that you omit.\n",
     ]
     for occasion, queries in groupby(named_queries().values(), key=lambda item: item.occasion):
         lines.append(f"## {occasion[0].upper()}{occasion[1:]}\n")

@@ -4,6 +4,8 @@ A server uses either the installed Datasette or its next release.
 """
 
 import os
+import re
+import signal
 import socket
 import subprocess
 import sys
@@ -75,3 +77,22 @@ def links_in(page):
 
     Parser().feed(page)
     return found
+
+
+@contextmanager
+def printed_address(command, environment=None):
+    """Run ``inspect-db serve`` on a free port, and yield the address that it prints.
+
+    The server must log nothing afterwards, neither an error nor the token.
+    """
+    words = [*map(str, command), "--host", "127.0.0.1", "--port", "0"]
+    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True, env=environment) as server:
+        try:
+            line = server.stderr.readline()
+            match = re.search(r" at (http://\S+)", line)
+            assert match, line
+            yield match[1]
+        finally:
+            server.send_signal(signal.SIGINT)
+            log = server.stderr.read()
+        assert (server.wait(60), log) == (0, ""), log

@@ -17,7 +17,8 @@ import httpx
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 from support import database_help as help_
-from support.browse_help import SERVE
+from support.browse_help import SERVE, SERVE_WITH_TOKEN
+from support.served import printed_address
 
 from inspect_db.sql.catalogue import named_queries
 
@@ -318,6 +319,41 @@ def test_the_first_key_leads_past_the_header(chromium: Browser, refused: str) ->
     page.keyboard.press("Tab")
     assert page.evaluate("document.querySelector('main').contains(document.activeElement)")
     context.close()
+
+
+def test_the_printed_address_admits_one_browser_and_leaves_no_token_behind(chromium):
+    command = [*SERVE_WITH_TOKEN, help_.database_of(REFUSED), "--evidence", help_.log_dir(REFUSED)]
+    with (
+        printed_address([*command, "--base-url", "/cursus/"]) as first,
+        printed_address([*command, "--base-url", "/cursus/"]) as second,
+        chromium.new_context() as context,
+    ):
+        page = context.new_page()
+        (home, token), (other_home, _) = (it.split("?token=") for it in (first, second))
+        for refused_address in (home, f"{other_home}?token={token}"):
+            assert page.goto(refused_address).status == 403
+            assert "open the whole address that" in page.locator("body").inner_text()
+
+        visitor = Visitor(context)
+        page, refused = visitor.page, []
+        page.on("response", lambda it: it.status >= 400 and refused.append(it.url))
+        groups = f"{home.rstrip('/')}/groups?q=dis+&sort=-lag"
+        page.goto(groups.replace("&", f"&token={token}&"))
+        assert (page.url, page.evaluate("document.referrer + document.cookie")) == (groups, "")
+        # A terminal in a browser, or a chat, is another site.
+        page.goto(f"data:text/html,<a href='{second}'>open</a>")
+        visitor.click("open")
+        assert (page.url, visitor.heading()) == (other_home, "REFUSES")
+        page.goto(home)
+        visitor.click("SQL", "nav")
+        assert token not in page.content()
+        assert refused == []
+
+        # A name of the user's own keeps the cookie from other servers of the machine.
+        context.clear_cookies()
+        page.goto(first.replace("127.0.0.1", "k3x9q.localhost"))
+        assert visitor.heading() == "REFUSES"
+        assert [it["domain"] for it in context.cookies()] == ["k3x9q.localhost"]
 
 
 def test_a_server_that_cannot_listen_says_so(tmp_path: Path) -> None:

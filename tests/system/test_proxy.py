@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, urldefrag, urljoin, urlsplit
 import httpx
 import pytest
 from support import database_help as help_
-from support.browse_help import SERVE
+from support.browse_help import SERVE_WITH_TOKEN
 from support.served import NGINX, environment_of, free_port, links_in, running
 
 CASE = "damaged-length-bit-flip"
@@ -40,18 +40,26 @@ def kind_of(url):
 def test_every_link_works_behind_nginx(release, name, whole, tmp_path):
     port, outer = free_port(), free_port()
     (location,) = re.findall(r"```nginx\n(.+?)```", MANUAL.read_text(), re.DOTALL)
+    (options,) = re.findall(r"ExecStart=\S+ serve \S+ ((?:.*\\\n)*.*)", MANUAL.read_text())
     location = location.replace(":8001", f":{port}").replace("/etc/nginx", str(tmp_path))
     (tmp_path / "cursus.htpasswd").write_text("reader:{PLAIN}word\n")
     (tmp_path / "nginx.conf").write_text(NGINX.format(port=outer, location=location))
     database = shutil.copy(help_.database_of(CASE), tmp_path / f"{name}.db")
-    serve = [*SERVE, database, "--base-url", "/cursus/"]
-    serve += ["--evidence", help_.log_dir(CASE), "--host", "127.0.0.1", "--port", port]
+    options = options.replace("\\", "").replace("/srv/evidence/broker", str(help_.log_dir(CASE)))
+    serve = [*SERVE_WITH_TOKEN, database, *options.split(), "--host", "127.0.0.1", "--port", port]
     nginx = ["nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]
     with (
         running(serve, port, tmp_path / "serve.log", environment_of(release)),
         running(nginx, outer, tmp_path / "nginx.log") as root,
         httpx.Client(auth=("reader", "word"), timeout=60, trust_env=False) as client,
     ):
+        overview = f"{root}/cursus/-/cursus/{name}"
+        assert client.get(overview, auth=None).status_code == 401
+        assert client.get(overview, headers={"Host": "storage.example.org"}).status_code == 200
+        assert client.get(overview, headers={"Host": "other.example"}).status_code == 403
+        # "Edit SQL" of some named queries is such a long link.
+        long = client.get(f"{root}/cursus/{name}?sql=select+1{'+' * 25_000}", follow_redirects=True)
+        assert long.status_code == 200
         waiting = [
             (f"{root}/cursus/{path}", "")
             for path in (f"{name}/files/", f"{name}/records", f"-/cursus/{name}")

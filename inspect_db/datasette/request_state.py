@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from inspect_db.datasette import queries
 from inspect_db.datasette.urls import QUERY_PREFIX, PageUrls
@@ -46,6 +46,10 @@ class RequestState:
     #: Counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
     reserved_bytes: int = 0
     ended: bool = False
+    #: Has the statement failed whose rows the page would show?
+    has_failed: bool = False
+    #: These replace variables that Datasette passes to its template.
+    template_values: dict[str, Any] = field(default_factory=dict)
     response: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
 
     @property

@@ -17,6 +17,11 @@ def stores_metadata(datasette: Any) -> bool:
     return hasattr(datasette, "set_database_metadata")
 
 
+def is_sql_page(datasette: Any, table: str, path: str) -> bool:
+    """Does this page of a database run the parameter ``sql``? ``table`` is from its ``path``."""
+    return path.endswith("/-/query") if stores_metadata(datasette) else not table
+
+
 async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
     """The named queries in the form that Datasette 0.65 expects."""
     with permissions.checking_as(None):  # Datasette also calls this for pages without a query

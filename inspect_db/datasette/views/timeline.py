@@ -6,7 +6,7 @@ from inspect_db.datasette.responses import (
     Page,
     PageNotFound,
 )
-from inspect_db.pages.pagination import require_choice
+from inspect_db.pages.pagination import ParameterError, require_choice
 from inspect_db.pages.timeline import events
 from inspect_db.sql import checks
 from inspect_db.sql.catalogue import QueryError, named_queries
@@ -28,7 +28,6 @@ def show_timeline(page: Page) -> Any:
     )
     try:
         document = events.build_timeline(page.connection, parameters, options)
-    except QueryError as error:  # the form stays, so that the user can correct it
-        failure = {"ok": False, "error": str(error), "files": options.files}
-        return page.respond("timeline.html", failure, status=400)
+    except QueryError as error:
+        raise ParameterError(str(error)) from None
     return page.respond("timeline.html", document, knows_losses=options.lost)

@@ -38,6 +38,7 @@ from cursus.console.progress import counted_stage
 from cursus.console.progress_bar import show_on_terminal
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
+from cursus.host.private_files import open_private
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
 lazy from cursus import restore as library
@@ -286,7 +287,7 @@ def _write_positions(
     other_last_records = [item for item in earlier.last_records or () if item.topic not in names]
     temporary = offsets_file.with_name(f".{offsets_file.name}.{os.getpid()}")
     try:
-        with temporary.open("wb") as output:
+        with open_private(temporary, "wb") as output:
             output.write(
                 encode(
                     [*other_offsets, *positions],

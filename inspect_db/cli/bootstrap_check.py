@@ -8,13 +8,13 @@ The checks are in :mod:`inspect_db.recovery.checks`.
 # Importing asyncio would delay the help, so only the functions that need it do it.
 import json
 from functools import partial
-from pathlib import Path
 lazy import asyncio
 
 import click
 
 from cursus.cli.help_layout import Command
 from cursus.cli.target import Target, format_error_with_hint, target_options
+from cursus.host.private_files import write_private
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message, write_json, write_rows
 from inspect_db.failure import Failure
@@ -148,7 +148,7 @@ def command(
         for name, result, detail in checks.results
     ]
     if report is not None:
-        Path(report).write_text(json.dumps(results, indent=2) + "\n", "utf-8")
+        write_private(report, json.dumps(results, indent=2).encode() + b"\n")
     if as_json:
         write_json(results)
     else:

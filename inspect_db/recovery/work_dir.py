@@ -29,6 +29,7 @@ from typing import Final
 from cursus import layout
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes, DirectChanges
+from cursus.host.private_files import PRIVATE_DIRECTORY, PRIVATE_FILE, open_private
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
 from inspect_db.bootstrap.cutover import RecoveryPaths
@@ -160,12 +161,12 @@ def _acquire_lock(folder: str) -> int:
     deadline = time.monotonic() + _LOCK_SECONDS
     while True:
         try:
-            os.mkdir(folder, 0o700)
+            os.mkdir(folder, PRIVATE_DIRECTORY)
         except FileExistsError:
             _require_own_staging(folder)
         except OSError as error:
             raise Failure(f"cannot write in {os.path.dirname(folder)}: {error.strerror}") from None
-        lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, PRIVATE_FILE)
         with suppress(BlockingIOError, FileNotFoundError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # The previous holder may have deleted the file that we have just locked.
@@ -193,7 +194,7 @@ def _require_own_staging(folder: str) -> None:
 
 def write_durably(path: str, data: bytes) -> None:
     """Create a private file durably."""
-    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    with open_private(path) as file:
         file.write(data)
         file.flush()
         sync_to_disk(file.fileno())

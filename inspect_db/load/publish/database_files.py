@@ -9,6 +9,7 @@ from typing import Final
 
 import apsw
 
+from cursus.host.private_files import create_private
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
 
@@ -47,7 +48,7 @@ def link_database(path: str, link: str) -> None:
         except FileNotFoundError:
             continue
         except OSError:
-            os.close(os.open(link + suffix, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+            create_private(link + suffix)
             shutil.copyfile(path + suffix, link + suffix)
             sync_file(link + suffix)
             copy_permissions(path, link + suffix)

@@ -3,13 +3,13 @@
 The old database is ``main`` in each connection. It has the current schema, or is a migrated copy.
 """
 
-import os
 from contextlib import closing
 from typing import Final, NamedTuple
 
 import apsw
 
 from cursus.console.terminal import format_quantity
+from cursus.host.private_files import create_private
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.database import connect_as_stored
 from inspect_db.load.publish.additions import list_additions
@@ -117,7 +117,7 @@ def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> N
     """
     draft_path = f"{copy_path}-draft"
     for name in (draft_path, copy_path):
-        os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        create_private(name)
     with (
         closing(connect_as_stored(path)) as original,
         closing(open_for_writing(draft_path)) as draft,

@@ -5,7 +5,6 @@ database. The worker writes rows to *shards*, which are small databases with the
 parent copies the shards to its database and deletes them.
 """
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ import apsw
 from cursus.evidence.fs.location import Location
 from cursus.evidence.gc_tuning import collect_rarely
 from cursus.host.pool import serve
+from cursus.host.private_files import create_private
 from cursus.host.processes import connect_to_parent
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.digests import DigestingDirectory
@@ -92,7 +92,7 @@ class _Worker:
         self._shard_bytes = 0
         path = f"{self.setup.shard_prefix}-{self._shard_count}"
         self._paths.append(path)
-        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        create_private(path)
         connection = open_for_writing(path)
         for statement in _shard_tables():
             connection.execute(statement)

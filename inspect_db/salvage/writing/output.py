@@ -16,11 +16,11 @@ from typing import IO, Final
 from cursus import layout
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery import salvage_report
+from cursus.host.private_files import PRIVATE_DIRECTORY, create_private, open_private
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
 from inspect_db.failure import Failure
 
-_DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600
 _LONGEST_NAME: Final = 200
 _UNFINISHED: Final = ".unfinished"
 _MARKER_FILE: Final = f"salvage{_UNFINISHED}"
@@ -33,12 +33,12 @@ def create_directory(output: str, log_dir: str) -> Path:
         raise Failure(f"{output} is inside the log directory, and nothing may be written there")
     try:
         created = [path for path in (target, *target.parents) if not path.exists()]
-        target.mkdir(_DIRECTORY_MODE, parents=True, exist_ok=True)
+        target.mkdir(PRIVATE_DIRECTORY, parents=True, exist_ok=True)
         if (target / _MARKER_FILE).exists():
             raise Failure(f"{output} holds an unfinished salvage; if it has stopped, remove it")
         if any(target.iterdir()):
             raise Failure(f"{output} is not empty")
-        (target / _MARKER_FILE).touch(_FILE_MODE, exist_ok=False)
+        create_private(target / _MARKER_FILE)
         sync_folder(target)
         for path in created:
             sync_folder(path.parent)
@@ -104,10 +104,8 @@ def write(
 
 
 def _create_file(folder: Path, name: str) -> IO[bytes]:
-    folder.mkdir(_DIRECTORY_MODE, exist_ok=True)
+    folder.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
     if (folder / name).exists():
         # The names of two topics can differ only in case. The rename would replace the first file.
         raise Failure(f"{folder / name} exists; save to a file system that distinguishes case")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    descriptor = os.open(folder / (name + _UNFINISHED), flags, _FILE_MODE)
-    return os.fdopen(descriptor, "wb", buffering=1 << 20)
+    return open_private(folder / (name + _UNFINISHED), buffering=1 << 20)

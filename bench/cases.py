@@ -76,7 +76,7 @@ def damaged(log_dir: Path, damage: Damage) -> Iterator[None]:
 
 
 def reduce_damage(scale: Scale) -> Figures:
-    """The time of `fixture new --reduce --redact`, and the size of its archive."""
+    """The time of `fixture new --reduce`, and the size of its archive."""
     figures: Figures = {}
     with scale.place() as place:
         log_dir = place / "logs"
@@ -96,7 +96,7 @@ def reduce_damage(scale: Scale) -> Figures:
 def _drafting(name: str, log_dir: Path, into: Path) -> Callable[[], None]:
     def work() -> None:
         with judgement.open_and_check(str(log_dir), as_of=AS_OF) as (evidence, plan):
-            fixtures.draft(name, into, plan, evidence, reduce_seconds=30, redact=True)
+            fixtures.draft(name, into, plan, evidence, reduce_seconds=30)
 
     return work
 

@@ -224,11 +224,12 @@ def main(version: str) -> None:
     """Write all files of one version."""
     kept = ROOT / "tests" / "stored" / version
     kept.mkdir(exist_ok=True)
+    name = f"written-by-{version}"
     with tempfile.TemporaryDirectory() as scratch:
         write(f"{scratch}/logs")
         Path(scratch, "recovery").mkdir()
         for words in (
-            ["fixture", "new", "logs", f"written-by-{version}", "--into", ROOT / "fixtures"],
+            ["fixture", "new", "logs", name, "--into", ROOT / "fixtures", "--no-redact"],
             ["salvage", "logs", "--topic", "parcels", "-o", kept / "salvage"],
             ["bootstrap-plan", "logs", "--expect", kept / "expectations.json"],
             ["export", "logs", "-o", "exports", "--broker", "node1", "--payload-bytes", "16"],

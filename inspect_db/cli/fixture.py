@@ -24,6 +24,7 @@ lazy from cursus.replay.startup_config import StartupConfig
 lazy from inspect_db.check import judgement
 lazy from inspect_db.fixtures import capture, runner
 lazy from inspect_db.fixtures import update as updating
+lazy from inspect_db.fixtures.description import Description, ask_for_review
 lazy from inspect_db.fixtures.runner import Outcome
 lazy from inspect_db.sources.cases import case
 
@@ -54,6 +55,11 @@ def command() -> None:
     type=PATH,
     help="Directory of the cases.",
 )
+@click.option("--title", metavar="TEXT", help="What happened, in one sentence.")
+@click.option(
+    "--kind", metavar="TEXT", help="Your own short label for the fault, such as partial restore."
+)
+@click.option("--why", metavar="TEXT", help="Why the case is worth keeping.")
 @click.option(
     "--reduce",
     is_flag=True,
@@ -75,10 +81,10 @@ def command() -> None:
     help="Stop --reduce after this time, and keep the smallest result so far.",
 )
 @click.option(
-    "--redact",
-    is_flag=True,
-    help="Replace payloads, keys and metadata with random text. case.json lists the names that "
-    "remain.",
+    "--redact/--no-redact",
+    default=True,
+    help="Replace payloads, keys and metadata with random text (the default), or keep your real "
+    "records in the case.",
 )
 @as_of_option
 @config_option
@@ -87,6 +93,9 @@ def new(
     log_dir: str,
     name: str,
     into: str,
+    title: str | None,
+    kind: str | None,
+    why: str | None,
     reduce: bool,
     keep_sql: tuple[str, ...],
     time_limit: int,
@@ -96,24 +105,27 @@ def new(
 ) -> None:
     """Create a regression case from a log directory.
 
-    This command copies LOG_DIR, which can also be an archive, into the new case NAME. Without
-    --redact, the case contains the payloads of the records.
+    This command copies LOG_DIR, which can also be an archive, into the new case NAME. It replaces
+    payloads, keys and metadata with random text, and case.json lists the names that remain.
 
-    It also writes a draft of case.json, with the current output of the inspector as the expected
-    result. Check and correct every line of the draft, because the current output may be wrong.
+    case.json has the current output of the inspector as the expected result. Review it, because
+    that output may be wrong. Until it has a title, a kind and a why, the case is a draft and fails.
 
     \b
     Examples:
-      inspect-db fixture new /var/lib/cursus lost-commits --into cases --reduce --redact
+      inspect-db fixture new /var/lib/cursus lost-commits --into cases --reduce \\
+        --title "Commits are lost" --kind "partial restore" --why "It happened twice"
       inspect-db fixture new logs losses --into cases --reduce --keep-sql offset_losses
     """
     capture.require_new(name, Path(into), log_dir)
+    description = Description(title, kind, why)
     with judgement.open_and_check(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
         folder = capture.draft(
             name,
             Path(into),
             plan,
             evidence,
+            description=description,
             config=config,
             reduce_seconds=time_limit if reduce else None,
             redact=redact,
@@ -122,7 +134,10 @@ def new(
         )
     if not sys.stdout.isatty():  # for scripts; a person has just read the path
         click.echo(safe_text(str(folder)))
-    print_message('Next, review every line of case.json, and write its "title", "kind" and "why".')
+    if description.missing:
+        print_message(f"Next, {ask_for_review(description.missing)}. A draft fails.")
+    else:
+        print_message("Review case.json, which expects what the inspector reports today.")
     cases = quote(into)
     print_message(
         f"Then run `inspect-db fixture check {cases}` or `pytest --cursus-cases {cases}`."

@@ -219,7 +219,7 @@ def test_replace_installs_no_tail_and_warns_if_an_archive_loses_the_mark(logs, s
 
 def test_a_case_has_no_tail(logs, capsys):
     old = cut_power(logs)
-    assert run(["fixture", "new", str(logs), "cut", "--into", "cases"]) == 0
+    assert run(["fixture", "new", str(logs), "cut", "--into", "cases", "--no-redact"]) == 0
     assert hashlib.sha256(old).hexdigest() in (logs.parent / "cases/cut/case.json").read_text()
     assert "cannot keep that mark" in " ".join("".join(capsys.readouterr()).split())
 

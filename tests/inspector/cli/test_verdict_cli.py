@@ -468,7 +468,7 @@ def test_dump_of_a_strange_file_says_so(tmp_path: Path) -> None:
 def test_a_new_fixture_says_what_the_inspector_says(storage: Path, tmp_path: Path) -> None:
     os.mkfifo(storage / "spool")
     (storage / "orders" / "empty").mkdir()
-    result = inspect("fixture", "new", storage, "mine", "--into", tmp_path / "f", *AS_OF)
+    result = inspect("fixture", "new", storage, "mine", "-o", tmp_path / "f", "--no-redact", *AS_OF)
     assert result.returncode == 0
     made = fixtures.load(tmp_path / "f" / "mine")
     assert made.case["broker"]["code"] == "torn_record_length"

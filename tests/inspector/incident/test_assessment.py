@@ -529,7 +529,8 @@ def test_an_archive_gets_figures_but_no_commands(logs, tmp_path):
 @pytest.mark.parametrize("name", ["folder", "rotated"])
 def test_a_reduced_case_keeps_the_incident(name, logs, tmp_path):
     RENAMES[name][0](logs)
-    assert run(["fixture", "new", str(logs), "case", "--into", "cases", "--reduce"]) == 0
+    options = ["--into", "cases", "--reduce", "--no-redact"]
+    assert run(["fixture", "new", str(logs), "case", *options]) == 0
     (tmp_path / "again").mkdir()
     case = fixtures.load(tmp_path / "cases" / "case")
     assert kinds(verdict_document(fixtures.materialise(case, tmp_path / "again"))) == ["renamed"]

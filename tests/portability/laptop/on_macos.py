@@ -70,7 +70,7 @@ def test_datasette(browse, logs):
 
 def test_a_new_regression_case(run, logs, cursus_case):
     next(logs.glob("parcels/partition_1_*.log")).write_bytes(b"not a record")
-    succeed(run, "inspect-db fixture new logs torn -o cases --reduce --redact")
+    succeed(run, "inspect-db fixture new logs torn -o cases --reduce")
     assert json.loads(Path("cases/torn/case.json").read_text())["inspector"]["findings"]
     assert cursus_case("written-by-0.6.0").database.sql(COUNT).rows == [(4,)]
 

@@ -19,13 +19,17 @@ same *stored form*, so :func:`engine` converts parameters. It warns if it has to
 removes the quotes from a pasted topic name. A ``datetime`` that is compared with a column needs a
 time zone; SQLite's functions assume UTC without one.
 
+The engine refuses the same statements as ``inspect-db query``, with a :class:`QueryError`. The
+notes of that command, such as the one on corrupt records, are warnings here.
+
 Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 """
 
-import logging
 import os
+import sys
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -42,13 +46,14 @@ from inspect_db.schema import (
     empty_database,
     schema_objects,
 )
-from inspect_db.sql import parameters
+from inspect_db.sql import checks, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import end_comments, tokens_of
-from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
+from inspect_db.sql.lexer import end_comments, sources_of, tokens_of, words_of
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
-from inspect_db.sql.statement import prepare_statement
+from inspect_db.sql.statement import PreparedStatement, prepare_statement
 
+#: The key in ``Connection.info`` of the statement that is about to run.
+_PREPARED: Final = "inspect_db.prepared"
 _NO_ZONE: Final = (
     "a time without a zone is compared with an expression whose form of times is unknown. To "
     "compare it with stored times, give it a zone; otherwise, pass the text that you want compared."
@@ -173,6 +178,8 @@ def engine(path: str | os.PathLike[str]) -> sa.Engine:
     }
     database_engine.dialect.colspecs = {**database_engine.dialect.colspecs, **overrides}
     sa.event.listen(database_engine, "before_cursor_execute", _prepare_statement, retval=True)
+    sa.event.listen(database_engine, "after_cursor_execute", _warn_of_notes)
+    sa.event.listen(database_engine, "handle_error", _raise_missing_payload)
     if readable.is_copy:
         _hold_copy(database_engine, readable)
     return database_engine
@@ -198,9 +205,14 @@ def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any
 
 
 def _prepare_statement(
-    _connection: object, cursor: Any, sql: str, bound: Any, _context: object, is_executemany: bool
+    connection: sa.Connection,
+    cursor: Any,
+    sql: str,
+    bound: Any,
+    _context: object,
+    is_executemany: bool,
 ) -> tuple[str, Any]:
-    """Convert the parameters of a statement to their stored form, just before it runs.
+    """Check a statement, and convert its parameters to their stored form, just before it runs.
 
     The right form depends on the column with which a parameter is compared. The module
     ``parameters`` finds that out from the SQL, but needs named placeholders, so ``a = ?`` first
@@ -208,9 +220,8 @@ def _prepare_statement(
     with the converted values.
     """
     sql = end_comments(sql)
-    for note in notes_on_quoted_names(cursor.connection, sql):
-        logging.getLogger(__name__).warning(note)
-    if is_executemany:
+    connection.info.pop(_PREPARED, None)
+    if is_executemany or _is_reflection(sql):
         return sql, bound
     if isinstance(bound, Mapping):
         named_sql = sql
@@ -230,12 +241,46 @@ def _prepare_statement(
     # Last, look up pasted names in the database, and rewrite the comparisons that would miss a
     # value in its stored form. These values come from a program, and not from a form or a shell.
     prepared = prepare_statement(cursor.connection, named_sql, values, entered_as_text=False)
-    statement, values = prepared.adapted, prepared.values
-    for note in statement.notes:
-        warnings.warn(note, stacklevel=2)
-    if statement.sql != named_sql or isinstance(bound, Mapping):
-        return statement.sql, values
-    return sql, tuple(values.values())
+    connection.info[_PREPARED] = prepared
+    if prepared.adapted.sql != named_sql or isinstance(bound, Mapping):
+        return prepared.adapted.sql, prepared.values
+    return sql, tuple(prepared.values.values())
+
+
+def _is_reflection(sql: str) -> bool:
+    """Is this one of the statements with which SQLAlchemy learns the schema?"""
+    words = words_of(sql)
+    names = [name for _, name in sources_of(words)]
+    return words[:1] == ["pragma"] or (
+        bool(names) and all(it.startswith("sqlite_") for it in names)
+    )
+
+
+def _warn_of_notes(connection: sa.Connection, cursor: Any, *_: object) -> None:
+    """Give the notes of a statement as warnings, once SQLite has accepted it."""
+    prepared: PreparedStatement | None = connection.info.pop(_PREPARED, None)
+    if prepared is None:
+        return
+    database = cursor.connection
+    shows_nothing = False
+    if prepared.find_unknown_names(database):
+        # The rows of ``cursor`` belong to the caller, so this rare statement runs again.
+        with closing(database.execute(prepared.adapted.sql, prepared.values)) as rows:
+            shows_nothing = checks.shows_nothing(rows)
+    for note in prepared.find_notes(database, shows_nothing=shows_nothing):
+        warnings.warn(note, skip_file_prefixes=_list_library_folders())
+
+
+def _list_library_folders() -> tuple[str, ...]:
+    """A warning points at the first line outside these, which is the user's."""
+    modules = filter(None, map(sys.modules.get, ("inspect_db", "sqlalchemy", "pandas", "polars")))
+    return tuple(os.path.join(folder, "") for it in modules for folder in it.__path__)
+
+
+def _raise_missing_payload(context: sa.engine.ExceptionContext) -> None:
+    """SQLite would call it a bad JSON path."""
+    if message := stored_payloads.explain_error(context.original_exception):
+        raise QueryError(message) from None
 
 
 def _is_time(value: object) -> bool:

@@ -14,8 +14,8 @@ import apsw
 from inspect_db.cli.output import print_message
 from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
-from inspect_db.sql.notes.payloads import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import AnyQuery, open_for_queries
+from inspect_db.sql.stored_payloads import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 lazy from inspect_db import sources
 lazy from inspect_db.load import BuildError, BuildOptions, build
 lazy from inspect_db.sources.cases import choose_time_and_config

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from inspect_db.datasette import permissions
-from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.sql.statement import explain_error
 
 #: Number of SQLite instructions between two checks of the time limit.
 _INSTRUCTIONS: Final = 10_000
@@ -101,7 +101,7 @@ class Job:
         except MemoryError:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
         except Exception as error:
-            connection.refusal = connection.refusal or missing_evidence_message(error)
+            connection.refusal = connection.refusal or explain_error(error)
             if connection.migration_error and "no such " in str(error):
                 connection.refusal = f"{error}. The likely cause: {connection.migration_error}"
             if connection.refusal is None:

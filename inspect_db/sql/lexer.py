@@ -4,9 +4,9 @@ The modules that adapt parameters and write notes use this instead of a full par
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -19,7 +19,18 @@ _TOKEN: Final = re.compile(
     re.DOTALL,
 )
 #: The keywords that end a ``from`` clause.
-_AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "window", "values"))
+_AFTER_FROM: Final = frozenset(
+    ("select", "with", "where", "group", "order", "limit", "window", "values")
+)
+
+
+class Source(NamedTuple):
+    """A name in a ``from`` clause, and the indexes of its ``first`` and ``last`` word."""
+
+    schema: str | None
+    name: str
+    first: int
+    last: int
 
 
 def end_comments(sql: str) -> str:
@@ -85,18 +96,20 @@ def has_star(words: Sequence[str]) -> bool:
     )
 
 
-def omit_column_lists(words: Sequence[str]) -> list[str]:
+def omit_column_lists(words: Sequence[str], others: Iterable[Sequence[str]] = ()) -> list[str]:
     """Replace each list of all columns of a table by ``*``, for which programs write it.
 
     The items of such a list look like ``key``, ``records.key`` or ``records.key as key_1``.
+    ``others`` has the columns of tables that are not ours.
     """
     # A text could contain spaces, and so look like several words.
     text = " ".join("''" if " " in word or not word else word for word in words)
-    for _, table in tables_of(words):
-        columns = schema_objects()[table].columns
-        if {*words}.issuperset(columns):
-            items = (rf"(?:\S+ \. )*{name}(?: as (?:\w+_)?{name}(?:_+\d+)?)?" for name in columns)
-            text = re.sub(rf"(?<= ){' , '.join(items)}(?= , | from )", "*", text)
+    for columns in (*(schema_objects()[table].columns for _, table in tables_of(words)), *others):
+        if len(columns) > 1 and {*words}.issuperset(columns):
+            names = map(re.escape, columns)
+            items = (rf"(?:\S+ \. )*{it}(?: as (?:\w+_)?{it}(?:_+\d+)?)?" for it in names)
+            start = r"(?:(?<=select )|(?<=distinct )|(?<= , ))"
+            text = re.sub(rf"{start}{' , '.join(items)}(?= , | from )", "*", text)
     return text.split(" ")
 
 
@@ -108,22 +121,28 @@ def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
 
 def sources_of(words: Sequence[str]) -> list[tuple[str, str]]:
     """The schema and name of everything that a ``from`` clause names."""
-    tables = []
+    return list(dict.fromkeys((it.schema or "main", it.name) for it in find_sources(words)))
+
+
+def find_sources(words: Sequence[str]) -> Iterator[Source]:
+    """Yield each place where a ``from`` clause names something."""
     in_from = [False]  # for each open bracket
     expects_table = False
     for index, word in enumerate(words):
+        # SQLite also takes a string for the name of a table.
         if expects_table and words[index + 1 : index + 2] == ["."]:
-            tables += [(word, name) for name in words[index + 2 : index + 3] if word[:1] != "'"]
-        elif expects_table and word not in {"(", "select"}:
-            tables.append(("main", word))
+            for name in words[index + 2 : index + 3]:
+                yield Source(word.strip("'"), name.strip("'"), index, index + 2)
+        elif expects_table and word not in {"(", "select", "with", "values"}:
+            yield Source(None, word.strip("'"), index, index)
+        is_operator = word == "from" and words[index - 1] == "distinct"
         if word == "(":
             in_from.append(expects_table)
         elif word == ")" and len(in_from) > 1:
             in_from.pop()
-        elif word == "from" or word in _AFTER_FROM:
+        elif (word == "from" and not is_operator) or word in _AFTER_FROM:
             in_from[-1] = word == "from"
-        expects_table = in_from[-1] and word in {"from", "join", ",", "("}
-    return list(dict.fromkeys(tables))
+        expects_table = in_from[-1] and word in {"from", "join", ",", "("} and not is_operator
 
 
 def column_keys(columns: Sequence[str]) -> list[str]:

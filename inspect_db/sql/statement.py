@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 
 from inspect_db.schema import SqlConnection
-from inspect_db.sql import checks, parameters
+from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.sql import checks, digests, double_quotes, functions, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.notes.table_limits import fold_unrelated_notes
@@ -38,9 +39,14 @@ class PreparedStatement:
         """
         sql, scope = self.written, read_statement_scope(self.written, self.values)
         finders: list[NoteFinder] = []
-        if shows_nothing and (names := list_compared_names(sql, self.values)):
-            finders.append(partial(checks.notes_on_unknown_names, sql=sql, names=names))
+        if shows_nothing:
+            finders.append(self.find_unknown_names)
         return finders + [partial(_run_check, it, sql, scope) for it in causes.STATEMENT_CHECKS]
+
+    def find_unknown_names(self, connection: SqlConnection) -> tuple[str, ...]:
+        """The notes on the topics and groups that the statement names, but the database lacks."""
+        names = list_compared_names(self.written, self.values)
+        return checks.notes_on_unknown_names(connection, self.written, names) if names else ()
 
     def find_notes(self, connection: SqlConnection, *, shows_nothing: bool) -> tuple[str, ...]:
         """All notes, for a front end without permissions."""
@@ -62,13 +68,25 @@ def prepare_statement(
     *,
     entered_as_text: bool,
     is_generated: bool = False,
+    is_main_query: bool = True,
+    may_read_files: bool = True,
 ) -> PreparedStatement:
     """Check one statement, and adapt it to its values. Raises :class:`QueryError`.
 
     ``entered_as_text`` is true if a user has entered the values as text, and false if a program has
-    passed them. The statements behind Datasette's page of a table are ``is_generated``.
+    passed them. The statements behind Datasette's page of a table are ``is_generated``: they list
+    the columns to show, where a user would write ``*``. Those that count or sample, and have
+    strings in double quotes, are not the ``is_main_query``. Without ``may_read_files``, the column
+    ``payload`` is never read from the log directory.
+
+    Pass the errors of the real run to :func:`explain_error`.
     """
-    if not is_generated and (refusal := checks.explain_unavailable_column(connection, sql)):
+    if refusal := (
+        (is_main_query and double_quotes.explain_unknown_name(connection, sql))
+        or digests.explain_blob_use(sql)
+        or functions.explain_misuse(sql)
+        or (not is_generated and checks.explain_unavailable_column(connection, sql))
+    ):
         raise QueryError(refusal)
     adapted, values = parameters.resolve_and_adapt(
         connection,
@@ -77,5 +95,13 @@ def prepare_statement(
         entered_as_text=entered_as_text,
         user_columns=find_user_columns(connection, sql),
     )
+    adapted = stored_payloads.require_whole_payloads(
+        connection, adapted, may_read_files=may_read_files, only_lists_columns=is_generated
+    )
     notes = dict.fromkeys((*adapted.notes, *payloads.notes_on_escapes(sql, values)))
     return PreparedStatement(sql, replace(adapted, notes=tuple(notes)), values)
+
+
+def explain_error(error: Exception) -> str | None:
+    """Return the cause if a statement has failed because the database lacks data."""
+    return missing_evidence_message(error) or stored_payloads.explain_error(error)

@@ -78,6 +78,23 @@ def read_columns(connection: SqlConnection, schema: str, table: str) -> dict[str
     return {}
 
 
+def find_our_view(
+    connection: SqlConnection, schema: str | None, name: str
+) -> tuple[str, str] | None:
+    """The schema and definition of the view with this name, if it is in one of our databases."""
+    for owner in list_schemas(connection):
+        if schema is None or schema.lower() == owner.lower():
+            for kind, sql in connection.execute(
+                f"select type, sql from {quote_name(owner)}.sqlite_schema "
+                "where type in ('table', 'view') and name = ? collate nocase",
+                (name,),
+            ).fetchall():
+                return (
+                    (owner, sql) if kind == "view" and not is_foreign(connection, owner) else None
+                )
+    return None
+
+
 def list_user_tables(connection: SqlConnection) -> dict[str, tuple[str, str]]:
     """The schema and name of each table or view of the user, by the name under which to list it."""
     ours = {*schema_objects(), *hidden_tables()}

@@ -146,8 +146,7 @@ def test_each_front_end_warns_and_refuses(front_end):
         (note,) = front_end("partial", question, {}).notes
         assert "the directory of one topic" in note
     response = front_end("compacted", "select payload from committed_records limit 1", {})
-    assert ["--payload-bytes" in note for note in response.notes] == [True, False]
-    assert "no longer in the log" in response.notes[1]
+    assert "--payload-bytes" in response.error
     assert front_end("whole", "select payload from committed_records limit 1", {}).notes == ()
 
 

@@ -1,6 +1,5 @@
 """SQL that SQLite reads in another way than its author: double quotes, CR and guessed tables."""
 
-import html
 import re
 
 import pytest
@@ -9,36 +8,9 @@ from support import database_help as help_
 from support.browse_help import Site
 
 import inspect_db
-from inspect_db import models
 from inspect_db.cli.program import cli
 from inspect_db.failure import Failure
 
-#: A star marks each word that is meant as a column, but is none.
-STATEMENTS = """
-select count(*) from records where *"offset" >= 8 and *"zzz" is not null and "key" = "key1"
-select 1 from findings where *"severty" = 'error' or 'x' = *"zzz" or 8 < *"yyy"
-select 1 from committed_offsets where *"group" = "billing"
-select 1 from committed_offsets where "billing" = *"group"
-select *"aaa", "topic", sum(*"bbb"), *"offset" as o from records group by *"ccc" order by 1, *"ddd"
-select ifnull(key, *"paylod"), cast(*"x" as text), 1 + *"y", *"z" ->> "a" from records limit 0
-select 1 from topics t join consumer_groups g on g.group_name = *"group" and t.topic = "orders"
-select 1 from topics where topic in (select *"aaa" from partitions where log_end > *"bbb")
-select *"partition" from (select "topic" from partitions)
-with t as (select topic "x y" from topics) select "x y", *"x z" from t where *"aaa" in ("a")
-select 1 from records where *"aaa" not like "x" and *"bbb" between :n and 9 or not *"ccc"
-select case *"aaa" when "x" then "committed" else "none" end from committed_offsets
-select 1 from records where topic = "orders" or topic = "topics" or "orders" = records.topic
-select 1 from records where topic in ("a", "offset") or topic like "x%" or key is not "k"
-select json_extract('{}', "$.a"), instr(payload, "offset"), topic || "x", "all" as a from records
-select strftime("%Y", "now"), date(built_at, "start of day"), ifnull(log_dir, "none") from build
-select 1 from records where (topic, key) in (("a", "b")) or topic between "a" and "b"
-select 1 from records where topic = lower("Orders") or lower(topic) = "orders" or :n = "all"
-select count(*) as "n", '"a"', "rowid" from "files" order by "n" -- "b"
-select printf("id %d", 1), iif(1, "yes", "no"), topic = "a""b" from topics
-select "hello"
-select 1 from records where payload->>'status' = "paid" or payload->>0 = "a" or key || '-' = "b"
-"""
-WRONG = 'select count(*) from records where "offset" >= 8'
 WITH_CR = "-- it's a title\rselect hex('--\rb') as a -- one\r, 41 + 1 as b"
 
 
@@ -55,27 +27,29 @@ def database(path):
         yield opened
 
 
-@pytest.mark.parametrize("marked", STATEMENTS.strip().splitlines())
-def test_only_what_was_meant_as_a_column_gets_a_note(marked, database):
-    notes = " ".join(database.sql(marked.replace('*"', '"'), n=1).notes)
-    assert re.findall('no column "(.+?)"', notes) == re.findall(r'\*"(.+?)"', marked)
+@pytest.mark.parametrize(
+    ("sql", "name"),
+    [
+        ("""select 1 from findings where 'x' = "zzz" and "severity" = 'error'""", "zzz"),
+        ('select 1 from committed_offsets where "group" = 1', "group"),
+        ('select "topic" from records group by "ccc"', "ccc"),
+        ('select "partition" from (select "topic" from partitions)', "partition"),
+        ('with t as (select topic "x y" from topics) select "x y", "x z" from t', "x z"),
+        ('select 1 from records where key like "a`%"', "a`%"),
+        ('explain query plan select 1 from records where key = "a"', "a"),
+        ('-- a title\nvalues ("hello")', "hello"),
+    ],
+)
+def test_a_name_in_double_quotes_is_never_a_string(sql, name, database):
+    with pytest.raises(Failure, match=f'^no such column: "{name}"'):
+        database.sql(sql)
 
 
-@pytest.mark.slow
-def test_every_front_end_names_the_column(path, caplog):
-    site, engine = Site({"a": path}), models.engine(path)
-    with engine.connect() as connection:
-        connection.exec_driver_sql(WRONG)
-    engine.dispose()
-    for text in (
-        caplog.text,
-        CliRunner().invoke(cli, ["query", path, "--sql", WRONG]).stderr,
-        CliRunner().invoke(cli, ["shell", path], input=WRONG).stderr,
-        html.unescape(site.get("/a", params={"sql": WRONG}, follow_redirects=True).text),
-        site.get("/a/records.json", params={"_where": '"offset" >= 8'}).json()["notes"][0],
-        site.get("/a/records.csv?record_ofset__gte=8").headers["cursus-note"],
-    ):
-        assert "can be wrong; did you mean record_offset" in text
+def test_columns_in_double_quotes_keep_their_names(database):
+    answer = database.sql(
+        """select '"a"' as "n", "rowid"+0 from "files" order by "n", 2 limit 1 -- "b" """
+    )
+    assert (answer.columns, answer.rows) == (("n", '"rowid"+0'), [('"a"', 1)])
 
 
 @pytest.mark.slow
@@ -102,11 +76,6 @@ def test_a_bare_cr_ends_a_comment_and_stays_in_a_literal(path, database):
 def test_an_error_says_what_to_write(sql, hint, database):
     with pytest.raises(Failure, match=hint):
         database.sql(sql)
-
-
-def test_a_table_by_name_says_why_its_payloads_are_empty(database):
-    assert "payloads are null" in " ".join(database.query("records").notes)
-    assert not database.query("topics").notes
 
 
 @pytest.mark.parametrize("parameter", ["group=biling", "group_name=biling", "topic=ordrs"])

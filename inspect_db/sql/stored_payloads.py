@@ -1,0 +1,277 @@
+"""Make the column ``payload`` whole in a statement that names it, or make that statement fail.
+
+A build stores only the first ``--payload-bytes`` of each payload, and by default none. So
+``where payload like '%x%'`` would silently miss records. :func:`require_whole_payloads` therefore
+replaces each table of ours that has such a column::
+
+    from records    from (select topic, …, case when WHOLE then payload else REST end as payload, …
+                          from records) as records
+
+``REST`` reads the log directory if that is at hand, and otherwise fails with the cause. SQLite
+evaluates it only for the rows and columns that the statement uses. So nothing here needs to know
+which topics a statement selects, or whether ``payload`` is an alias or a column of the user.
+
+A view of the user is replaced by its own text, so that the same happens inside it. ``select *``
+does not name the column, and shows what the database has.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Final
+
+from inspect_db.schema import SqlConnection, hidden_tables, quote_name, schema_objects
+from inspect_db.sql import functions
+from inspect_db.sql.catalogue import NamedQuery, Table
+from inspect_db.sql.lexer import (
+    Source,
+    find_sources,
+    has_star,
+    omit_column_lists,
+    sources_of,
+    tokens_of,
+    words_of,
+)
+from inspect_db.sql.parameters import AdaptedStatement
+from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
+
+#: The largest value of ``--payload-bytes``.
+MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
+#: The tables with the column, and the call that reads a whole payload from the log directory.
+_READ_FROM_FILES: Final = {
+    "records": "_payload_as_stored(payload(file_id, position))",
+    "committed_records": "_payload_as_stored(payload(file_id, position))",
+    "staged_records": "_payload_as_stored(staged_payload(file_id, position, item))",
+    "consumer_records": None,
+}
+_CAUSE: Final = "the statement reads the column payload, but "
+_WITH_FILES: Final = (
+    "add --evidence LOG_DIR, so that payloads are read from the log directory (in Python, "
+    "inspect_db.open with evidence=)"
+)
+#: SQLite quotes the message in an error of its own.
+_MESSAGE: Final = re.compile(rf"({_CAUSE}.+)'", re.DOTALL)
+#: These words can follow a table that has no alias.
+_AFTER_TABLE: Final = frozenset((
+    *("", ",", ")", ";", "where", "group", "having", "window", "order", "limit"),
+    *("union", "intersect", "except", "on", "using"),
+    *("join", "natural", "left", "right", "full", "inner", "cross"),
+))  # fmt: skip
+#: Parts of an SQL text, and what replaces them.
+_Changes = dict[slice, str]
+
+
+def names_payload(words: Sequence[str], column_lists: Iterable[Sequence[str]] = ()) -> bool:
+    """Does a statement name a column ``payload``, other than in a list of all columns?
+
+    ``column_lists`` has the columns of users' views.
+    """
+    if "payload" not in words:
+        return False
+    words = ["", *omit_column_lists(words, column_lists), ""]
+    return any(
+        word == "payload" and words[index - 1] != "as" and words[index + 1] not in {"(", "."}
+        for index, word in enumerate(words)
+    )
+
+
+def reads_payloads(query: NamedQuery | Table | str) -> bool:
+    """Is a query better off with stored payloads, even with the log directory at hand?"""
+    if isinstance(query, NamedQuery):
+        return False
+    words = words_of(query.sql(()) if isinstance(query, Table) else query)
+    tables = {table for _, table in sources_of(words)} - {"consumer_records"}
+    return bool(tables & _READ_FROM_FILES.keys()) and (names_payload(words) or has_star(words))
+
+
+def explain_error(error: BaseException) -> str | None:
+    """Return the message if a missing payload has caused an error of SQLite."""
+    match = _MESSAGE.search(str(error))
+    return match[1].replace("''", "'") if match else None
+
+
+def is_missing_payload(message: str) -> bool:
+    """Is this a result of :func:`explain_error`?"""
+    return message.startswith(_CAUSE)
+
+
+def require_whole_payloads(
+    connection: SqlConnection,
+    statement: AdaptedStatement,
+    *,
+    may_read_files: bool,
+    only_lists_columns: bool,
+) -> AdaptedStatement:
+    """Rewrite a statement that names ``payload``, itself or in a view of the user.
+
+    With ``only_lists_columns``, what precedes the first ``from`` counts as ``select *``.
+    """
+    words = words_of(statement.sql)
+    if words[:1] not in (["select"], ["with"], ["values"], ["explain"]):
+        return statement
+    rewriter = _Rewriter(connection, may_read_files and functions.reader_of(connection) is not None)
+    skipped = words.index("from") if only_lists_columns and "from" in words else 0
+    changes = rewriter.list_changes(statement.sql, rewriter.names_payload(words[skipped:]))
+    # SQLite names a column after its expression, which can have a subquery.
+    originals = {new: statement.sql[place] for place, new in changes.items()}
+    sql = _apply(statement.sql, changes)
+    return replace(statement, sql=sql, originals={**statement.originals, **originals})
+
+
+def _apply(sql: str, changes: _Changes) -> str:
+    for place, new in sorted(changes.items(), reverse=True):
+        sql = sql[: place.start] + new + sql[place.stop :]
+    return sql
+
+
+@dataclass(frozen=True, slots=True)
+class _Rewriter:
+    """Rewrites a statement, or the text of the last of ``open_views``, which ``home`` stores."""
+
+    connection: SqlConnection
+    reads_files: bool
+    home: str | None = None
+    open_views: tuple[str, ...] = ()
+
+    def names_payload(self, words: list[str]) -> bool:
+        """Like the function, but ``own.payload`` does not count if ``own`` is a user's table."""
+        if "payload" not in words:
+            return False
+        column_lists, own_tables = [], set()
+        for source in _list_stored_sources(words):
+            schema = source.schema or self.home
+            if source.name in schema_objects():
+                continue
+            if find_our_view(self.connection, schema, source.name):
+                column_lists.append([*read_columns(self.connection, schema or "main", source.name)])
+            else:
+                following = (it for it in words[source.last + 1 : source.last + 3] if it != "as")
+                alias = next(following, "")
+                own_tables.add(source.name if alias in _AFTER_TABLE else alias)
+        # A name that is introduced twice can mean another table in a subquery.
+        introduced = Counter(word for word, following in pairwise([*words, ""]) if following != ".")
+        own_columns = [[table, ".", "payload"] for table in own_tables if introduced[table] == 1]
+        return names_payload(
+            ["own" if words[at - 2 : at + 1] in own_columns else it for at, it in enumerate(words)],
+            column_lists,
+        )
+
+    def list_changes(self, sql: str, is_named: bool) -> _Changes:
+        """The changes to ``sql``. There are none if no table in it needs whole payloads."""
+        words, tokens = words_of(sql), list(tokens_of(sql))
+
+        def locate(first: int, last: int) -> slice:
+            return slice(tokens[first].start(), tokens[last].end())
+
+        changes, qualified = {}, {}
+        for source in _list_stored_sources(words):
+            place = locate(source.first, source.last)
+            if subquery := self._write_subquery(source, is_named):
+                following = "".join(it[0] for it in tokens[source.last + 1 : source.last + 2])
+                if following.lower() in _AFTER_TABLE:
+                    # A subquery belongs to no schema, so ``main.records.key`` needs an alias.
+                    uses = _find_uses_with_schema(words, source)
+                    full_name = f"{source.schema or 'main'}.{source.name}"
+                    alias = quote_name(full_name if uses else source.name)
+                    changes |= {locate(index, index + 2): alias for index in uses}
+                    subquery += f" as {alias}"
+                changes[place] = subquery
+            elif self.home and not source.schema:
+                # Outside its view, the name can mean another table.
+                qualified[place] = f"{quote_name(self.home)}.{sql[place]}"
+        return changes and changes | qualified
+
+    def _write_subquery(self, source: Source, is_named: bool) -> str | None:
+        schema = source.schema or self.home
+        if source.name in _READ_FROM_FILES:
+            if not (is_named and self._is_ours(schema := schema or "main")):
+                return None
+            reads_files = self.reads_files and schema == "main"
+            return _select_whole_payloads(schema, source.name, reads_files=reads_files)
+        if source.name in schema_objects() or source.name in hidden_tables():
+            return None
+        view = find_our_view(self.connection, schema, source.name)
+        return view and self._inline_view(*view, is_named)
+
+    def _is_ours(self, schema: str) -> bool:
+        return schema == "main" or (
+            schema.lower() in map(str.lower, list_schemas(self.connection))
+            and not is_foreign(self.connection, schema)
+        )
+
+    def _inline_view(self, schema: str, definition: str, is_named: bool) -> str | None:
+        if definition in self.open_views:  # SQLite reports the circle
+            return None
+        # The definition is ``create view NAME [(COLUMNS)] as SELECT``.
+        tokens = list(tokens_of(definition))
+        as_token = next(token for token in tokens if token[0].lower() == "as")
+        select = definition[as_token.end() : tokens[-1].end()]
+        inner = replace(self, home=schema, open_views=(*self.open_views, definition))
+        changes = inner.list_changes(select, is_named or inner.names_payload(words_of(select)))
+        if not changes:
+            return None
+        select = _apply(select, changes)
+        bracket = next((token for token in tokens if token[0] == "("), as_token)
+        if columns := definition[bracket.start() : as_token.start()]:
+            return f"(with _view {columns} as ({select}) select * from _view)"
+        return f"({select})"
+
+
+def _list_stored_sources(words: Sequence[str]) -> Iterator[Source]:
+    """Yield the sources that are neither functions nor defined by a ``with`` clause."""
+    text = " ".join("''" if " " in word else word for word in words)
+    defined = re.findall(r"(\S+) (?:\( [^()]+ \) )?as (?:not )?(?:materialized )?\(", text)
+    for source in find_sources(words):
+        is_call = words[source.last + 1 : source.last + 2] == ["("]
+        if not is_call and (source.schema or source.name not in defined):
+            yield source
+
+
+def _find_uses_with_schema(words: Sequence[str], source: Source) -> list[int]:
+    """Where a column of this source is written like ``main.records.key``."""
+    qualifier = [source.schema or "main", ".", source.name, "."]
+    return [index for index in range(len(words)) if words[index : index + 4] == qualifier]
+
+
+def _select_whole_payloads(schema: str, table: str, *, reads_files: bool) -> str:
+    """A subquery with the columns of ``table``, whose ``payload`` is whole or fails."""
+    stored_bytes = "coalesce(length(cast(payload as blob)), 0)"
+    size = "payload_bytes"
+    if table == "consumer_records":
+        size = (
+            f"(select payload_bytes from {quote_name(schema)}.records "
+            "where (file_id, position) = (_stored.file_id, _stored.position))"
+        )
+    if not (rest := reads_files and _READ_FROM_FILES[table]):
+        # Only a trigger can call raise(). An invalid JSON path is an error that quotes any text.
+        rest = f"json_extract('{{}}', {_write_message(schema, table, stored_bytes)})"
+    # SQLite tests a condition with a subquery last, so only for rows that meet the other ones.
+    whole = f"case {size} when 0 then '' when {stored_bytes} then payload else (select {rest}) end"
+    columns = (
+        f"{whole} as payload" if name == "payload" else name
+        for name in schema_objects()[table].columns
+    )
+    return f"(select {', '.join(columns)} from {quote_name(schema)}.{table} as _stored)"
+
+
+def _write_message(schema: str, table: str, stored_bytes: str) -> str:
+    """The SQL expression for the message about the current row."""
+    if table == "consumer_records":
+        return (
+            f"'{_CAUSE}consumer_records has only the beginning of a payload, and only of a faulty "
+            "record. Use the view records, with the topic __consumer_offsets.'"
+        )
+    database = "the database" if schema == "main" else f"the database {schema}".replace("'", "''")
+    build = f"Build it again with --payload-bytes {MAX_STORED_PAYLOAD_BYTES}"
+    too_long = f"A build stores at most {MAX_STORED_PAYLOAD_BYTES} bytes of each"
+    if schema == "main":
+        advice = f"{build}, or {_WITH_FILES}", f"{too_long}, so {_WITH_FILES}"
+    else:
+        advice = build, f"{too_long}, so query that database itself, and {_WITH_FILES}"
+    return (
+        f"printf('%s%s lacks %s a payload of %,d bytes in the topic %s. %s.', '{_CAUSE}', "
+        f"'{database}', iif({stored_bytes}, 'the end of', 'the content of'), payload_bytes, topic, "
+        f"iif(payload_bytes <= {MAX_STORED_PAYLOAD_BYTES}, '{advice[0]}', '{advice[1]}'))"
+    )

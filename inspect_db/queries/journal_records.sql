@@ -24,7 +24,7 @@ from staged_records
 where (:key is null or key = :key)
   and (:topic is null or topic = :topic)
   and (:transaction is null or transactional_id = :transaction)
-  and (:text is null or /*<*/instr(cast(payload as blob), cast(:text as blob)) > 0
+  and (:text is null or instr(cast(payload as blob), cast(:text as blob)) > 0
    or instr(payload, '\') and typeof(payload) = 'text' and typeof(:text) = 'text' and (
     -- The whole payload is read as one JSON string, which resolves its escapes in place.
     select iif(json_valid(string), instr(json_extract(string, '$'), :text), 0)
@@ -37,5 +37,5 @@ where (:key is null or key = :key)
             '\\', '\u005c'), '\"', '"'), '"', '\"'), '\u0000', '\ufffd'),
             char(9), '\t'), char(10), '\n'), char(13), '\r') || '"' as string
     )
-   )/*>*/)
+   ))
 order by position, item

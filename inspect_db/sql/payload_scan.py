@@ -190,21 +190,14 @@ class ChunkReader:
     def iter_candidates(self, text_filter: TextFilter) -> Iterator[Chunk]:
         """Yield the chunks with their payloads."""
         for chunk in self.iter_ranges():
-            reader = self.reader if self._needs_file(chunk) else None
+            # The file is needed only if a payload can be longer than what the database stores.
+            reader = self.reader if chunk.max_payload_bytes > self._stored_bytes else None
             for part in self._read_candidates(chunk, reader, text_filter):
                 # A search can begin in the middle of a frame of the journal.
                 if self._start and self._start.file_id == part.file_id:
                     first = self._start.position, self._start.item
                     part.payloads = {at: data for at, data in part.payloads.items() if at >= first}
                 yield part
-
-    def _needs_file(self, chunk: Chunk) -> bool:
-        """Can a payload be longer than what the database stores?"""
-        return bool(chunk.max_payload_bytes > self._stored_bytes)
-
-    def needs_files(self) -> bool:
-        """Does a search take some of its payloads from the log directory?"""
-        return self.reader is not None and any(map(self._needs_file, self._list_files()))
 
     def count_before(self, place: RecordPlace) -> int:
         """The number of records before the frame at ``place``."""

@@ -1,43 +1,22 @@
 """Write a named query as plain SQL, which gives its rows without the conversions of our code.
 
-The statement in ``queries/`` needs the stored form of each parameter, and a search gets its
-payloads from :mod:`inspect_db.sql.search`. A statement that leaves the program has neither.
+The statement in ``queries/`` needs the stored form of each parameter. A statement that leaves the
+program therefore has those forms as literals, or converts its parameters itself.
 """
 
 from collections.abc import Mapping
 from functools import cache
-from typing import Final
 
 from inspect_db.sql.catalogue import NamedQuery, Parameter
 from inspect_db.sql.lexer import tokens_of
 from inspect_db.sql.literals import avoid_escapes, quote_value
 from inspect_db.values import SqlValue
 
-#: For each search, the call that reads from the log directory what the column ``payload`` lacks.
-_PAYLOAD_FROM_FILE: Final = {
-    "payload_search": "payload(file_id, position)",
-    "journal_records": "staged_payload(file_id, position, item)",
-}
 
-
-def fill_statement(
-    query: NamedQuery, values: Mapping[str, SqlValue], *, reads_files: bool = False
-) -> str:
-    """The statement of one run, with its stored ``values`` as literals. "Edit SQL" opens it.
-
-    With ``reads_files``, a search takes the payloads from the log directory.
-    """
-    sql = query.sql
-    replacements = {
-        f":{name}": f"{quote_value(value)} /* {name} */" for name, value in values.items()
-    }
-    if query.name in _PAYLOAD_FROM_FILE:
-        # A database without payloads refuses their column, even where no text is searched for.
-        condition = "false" if values["text"] is None else avoid_escapes(query.fragment)
-        sql = sql.replace(query.fragment, condition)
-        if reads_files:
-            replacements["payload"] = f"cast({_PAYLOAD_FROM_FILE[query.name]} as text)"
-    return _replace_tokens(sql, replacements)
+def fill_statement(query: NamedQuery, values: Mapping[str, SqlValue]) -> str:
+    """The statement of one run, with its stored ``values`` as literals. "Edit SQL" opens it."""
+    literals = {f":{name}": f"{quote_value(value)} /* {name} */" for name, value in values.items()}
+    return _replace_tokens(avoid_escapes(query.sql), literals)
 
 
 @cache  # Datasette asks for all queries many times in one request

@@ -72,7 +72,7 @@ class SearchResult:
     """The result of a search. If a limit has ended it, ``stopped_at`` is where it can continue.
 
     ``gaps`` are those of the ``notes`` that say what was not searched. ``values`` has the stored
-    form of the parameters. ``needs_files`` says that payloads came from the log directory.
+    form of the parameters.
     """
 
     columns: tuple[str, ...]
@@ -81,7 +81,6 @@ class SearchResult:
     stopped_at: RecordPlace | None = None
     gaps: tuple[str, ...] = ()
     values: Mapping[str, SqlValue] = field(default_factory=dict)
-    needs_files: bool = False
 
     @property
     def stopped(self) -> bool:
@@ -173,7 +172,6 @@ def run_search(
         stopped_at=search.stop.place if search.stop else None,
         gaps=gaps,
         values=values,
-        needs_files=chunks.needs_files(),
     )
 
 

@@ -22,7 +22,6 @@ from inspect_db.datasette.request_state import (
     memory_budget,
 )
 from inspect_db.sql.lexer import column_keys
-from inspect_db.sql.notes.quoted_names import notes_on_quoted_names
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SearchResult
 from inspect_db.sql.statement import NoteFinder, prepare_statement
@@ -175,12 +174,11 @@ class ClientQuery:
     may_read_files: bool
     #: Notes can reveal data, so they wait here until the query has passed the permission check.
     pending: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
-    file: object = None
 
     def list_note_finders(self, rows: Sequence[Any]) -> list[NoteFinder]:
         """The searches for notes on a result with these rows."""
         return queries.list_note_finders(
-            self.sql, rows, self.pending, self.options.seconds, self.may_read_files
+            rows, self.pending, self.options.seconds, self.may_read_files
         )
 
     def run(self, connection: sqlite3.Connection) -> Results:
@@ -232,9 +230,8 @@ class ClientQuery:
             dict(values.items()),
             entered_as_text=is_client_sql,
             is_generated=not is_client_sql,
+            is_main_query=options.is_main_query,
+            may_read_files=self.may_read_files,
         )
         self.pending.notes += statement.adapted.notes
-        results = run_statement(connection, statement.adapted, statement.values, options)
-        if options.is_main_query:  # Datasette puts the column of a filter in double quotes too
-            self.pending.notes[:0] = notes_on_quoted_names(connection, self.sql)
-        return results
+        return run_statement(connection, statement.adapted, statement.values, options)

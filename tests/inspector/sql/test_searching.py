@@ -23,8 +23,8 @@ from inspect_db.cli.program import cli
 from inspect_db.datasette import server
 from inspect_db.failure import Failure
 from inspect_db.sql import catalogue, search
-from inspect_db.sql.notes.payloads import reads_payloads
 from inspect_db.sql.session import open_for_queries
+from inspect_db.sql.stored_payloads import reads_payloads
 
 FRONT_ENDS = ("command", "shell", "python", "browser")
 SEGMENT = f"t/{layout.segment_log(0, 0)}"

@@ -25,6 +25,7 @@ import msgspec
 from cursus import layout
 from cursus.backup import retention_forecast, trees
 from cursus.backup.replace import Replacement
+from cursus.backup.reused_offsets import Share, find_replaced_records
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
@@ -331,21 +332,29 @@ def _count_old_records(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
 
 
 def _describe_record_counts(
-    before: Counter[str], after: Counter[str], stray_copies: dict[str, int]
+    before: Counter[str],
+    after: Counter[str],
+    stray_copies: dict[str, int],
+    replaced: dict[str, Share],
 ) -> Iterator[str]:
     """Yield the totals, and the topics that lose records, with the largest loss first."""
     totals = f"Readable records: {before.total():,} now, {after.total():,} afterwards."
     if len(before) != len(after):
         totals += f" Topics: {len(before):,} now, {len(after):,} afterwards."
     yield totals
-    shrinking = [name for name in before if name not in after or after[name] < before[name]]
-    shrinking.sort(key=lambda name: (after[name] - before[name], name))
     rows = []
-    for name in shrinking:
-        outcome = (
-            f"{after[name]:,} afterwards" if name in after else "the topic will no longer exist"
-        )
-        rows.append((f"{name}: {before[name]:,} now, {outcome}", before[name] - after[name]))
+    for name, count in sorted(before.items()):
+        outcome, lost = f"{after[name]:,} afterwards", max(count - after[name], 0)
+        if name not in after:
+            outcome = "the topic will no longer exist"
+        elif replaced.get(name) == "all" and after[name]:
+            outcome, lost = f"{outcome}, but other records replace all {count:,}", count
+        elif replaced.get(name) == "some":
+            outcome = f"{outcome}, but other records replace the newest"
+        elif not lost:
+            continue
+        rows.append((f"{name}: {count:,} now, {outcome}", lost))
+    rows.sort(key=lambda row: -row[1])
     for name, count in stray_copies.items():
         rows.append((f"{name}: {count:,} now, this directory moves to the archive", count))
     yield from _format_table(rows)
@@ -354,7 +363,8 @@ def _describe_record_counts(
 def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
     """Yield the records, topics, policies and groups that differ after the replacement."""
     before, stray_copies = _count_old_records(old, new)
-    yield from _describe_record_counts(before, _count_records(new), stray_copies)
+    replaced = find_replaced_records(old, new) if new else {}
+    yield from _describe_record_counts(before, _count_records(new), stray_copies, replaced)
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
     # An older release knows some groups only from their commits.
@@ -364,7 +374,8 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     changed = sorted(
         name
         for name, group in old.consumers.groups.items()
-        if name in groups and groups[name].offsets != group.offsets
+        if name in groups
+        if groups[name].offsets != group.offsets or replaced.keys() & group.offsets.keys()
         if name not in recovery.committed_groups or name in recovery.uncommitted_groups
     )
     lost_nothing = recovery.has_everything_of(old.log_dir)

@@ -1,13 +1,13 @@
 """Record in a log directory that ``cursus replace`` has installed it, and from which source."""
 
 import os
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from cursus import layout
-from cursus.backup.trees import Listing
 from cursus.evidence import recovery_report
 from cursus.evidence.live_copy import name_current_backup
 from cursus.evidence.restores import read_restore_history
+from cursus.formats import timestamps
 from cursus.formats.recovery import restore_history
 
 
@@ -16,24 +16,31 @@ def read_clock() -> datetime:
     return datetime.now(UTC)
 
 
-def extend_history(source: str, entries: Listing, archive: str) -> bytes:
-    """Return the restores of ``source``, whose files are ``entries``, followed by this one."""
+def extend_history(source: str, last_write: int | None, archive: str) -> bytes:
+    """Return the restores of ``source``, followed by this one.
+
+    ``last_write`` is the result of :func:`cursus.evidence.last_write.find_last_write` for it.
+    """
     now = read_clock()
     is_recovery = os.path.lexists(recovery_report.report_path(source))
     restore = restore_history.Restore(
         restored_at=now,
-        went_back_to=None if is_recovery else _find_last_write(entries, now),
+        went_back_to=None if is_recovery else _convert_time(last_write, now),
         source=name_current_backup(source),
         archive=archive if _has_data(archive) else None,
+        kind="recovery" if is_recovery else "restore",
     )
     return restore_history.append(read_restore_history(source), restore)
 
 
-def _find_last_write(entries: Listing, now: datetime) -> datetime:
-    """Round up, because a tar file keeps only the seconds of a file's time."""
-    logs = [it for path, it in entries.items() if layout.is_log_name(path)]
-    second = max(it.st_mtime_ns for it in logs or entries.values()) // 10**9 + 1
-    return datetime.fromtimestamp(max(second, 0), UTC) if second < now.timestamp() else now
+def _convert_time(last_write: int | None, now: datetime) -> datetime | None:
+    """Round up to microseconds, so that the last write does not count as undone.
+
+    A time in the future comes from a wrong clock, and says nothing about what is undone.
+    """
+    if last_write is None or not 0 < last_write <= timestamps.from_datetime(now):
+        return None
+    return now - timedelta(microseconds=(timestamps.from_datetime(now) - last_write) // 1000)
 
 
 def _has_data(archive: str) -> bool:

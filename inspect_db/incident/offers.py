@@ -140,7 +140,7 @@ def ask_about_mount(directory: DirectorySalvage, removals: Sequence[Leftover]) -
     if not removals or any(RESTORE_PRODUCER in it.producers.from_log for it in partitions):
         return  # a recovery explains why no record is the same
     # Later backups can be those of the wrong volume.
-    comparison = min(directory.backup_comparisons, key=lambda it: it.backup.changed_ns)
+    comparison = min(directory.backup_comparisons, key=lambda it: it.backup.recency)
     backup = comparison.backup
     # Only the broker of the backup can have truncated one of its topics.
     gone = [it for it in removals if it.backup is backup and it.kind != "truncated"]

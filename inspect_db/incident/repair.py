@@ -61,7 +61,7 @@ def find_repair(
     if not (passed and context.may_repair) or plan.release.age != "current":
         return None
     # The newest backup knows best how far each group had read before the damage.
-    passed.sort(key=lambda it: (_is_archive(it), -it.changed_ns))
+    passed.sort(key=lambda it: (not _is_archive(it), it.recency), reverse=True)
     try:
         originals = find_originals(evidence, ScannedLogs.of(plan), (it.evidence for it in passed))
         if not originals.logs:
@@ -223,7 +223,9 @@ def build_steps(
     copies = [it for it in backups if it.source and not _is_archive(it)]
     words = [f"cursus repair --log-dir {quote(context.log_dir)}"]
     words += [f"--config {quote(context.config)}"] if context.config else []
-    words += (f"--from {quote(it.name)}" for it in sorted(copies, key=lambda it: -it.changed_ns))
+    words += (
+        f"--from {quote(it.name)}" for it in sorted(copies, key=lambda it: it.recency, reverse=True)
+    )
     words += (f"--archive {quote(archive)}", "--execute")
     words += [way_out.ACCEPT_INCOMPLETE] if repair.gaps else []
     step = PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(

@@ -20,7 +20,7 @@ from inspect_db.salvage.leftover_search import list_leftovers
 def find_leftovers(directory: DirectorySalvage, topics: Collection[str]) -> dict[str, Leftover]:
     """Return the records of these topics that wait for a confirmation, from the newest backup."""
     leftovers = list_leftovers(directory, after_filling=True, read_logs=False) if topics else ()
-    oldest_first = sorted(leftovers, key=lambda item: item.backup.changed_ns)
+    oldest_first = sorted(leftovers, key=lambda item: item.backup.recency)
     return {it.topic: it for it in oldest_first if it.needs_confirmation and it.topic in topics}
 
 

@@ -1,4 +1,4 @@
--- adds: group_lives(grown_from)
+-- adds: group_lives(grown_from) restores(kind)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length
@@ -53,3 +53,9 @@ where (
     )
     from build
 );
+
+-- The time to which a restore went back came from file times, which an archive can have set to 1970.
+create table if not exists restores (file_id, position, restored_at, went_back_to, source, archive);
+alter table restores add kind text;
+update restores set kind = iif(went_back_to is null, 'recovery', 'restore'),
+    went_back_to = iif(went_back_to between '2000' and restored_at, went_back_to, null);

@@ -64,7 +64,7 @@ LEADING_COLUMNS: Final = {
     "way_out": "step text command",
     "way_out_with_offsets": "step text command",
     "incomplete_transactions": "transactional_id topic partition certainty surviving_offsets",
-    "restores": "restored_at went_back_to source archive",
+    "restores": "restored_at kind went_back_to source archive",
     "events": "at event who topic initialisation outcome",
     "later_consumer_records": "group_name type topic written_at current problem",
     "later_consumer_items": "role topic partition next_offset member transactional_id",

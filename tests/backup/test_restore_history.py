@@ -32,9 +32,12 @@ LAST_WRITE, RESTORED = "2026-03-01T02:40:08", "2026-03-02T10:00:00"
 @pytest.fixture(autouse=True)
 def times(here, monkeypatch):
     monkeypatch.setattr(restore_line, "read_clock", lambda: datetime(2026, 3, 2, 10, tzinfo=UTC))
+    # These records have no times of their own, so those of their files count.
+    for path in (Path("backup/SHA256SUMS+backup"), *Path("backup").glob("*/*.crc")):
+        path.unlink()
     for log in Path("backup").glob("*/*.log"):
         os.utime(log, (0, datetime(2026, 2, 1, tzinfo=UTC).timestamp()))
-    os.utime(f"backup/{LOG}", (0, datetime(2026, 3, 1, 2, 40, 7, 500_000, UTC).timestamp()))
+    os.utime(f"backup/{LOG}", (0, datetime(2026, 3, 1, 2, 40, 8, tzinfo=UTC).timestamp()))
 
 
 def restore(source, archive):
@@ -63,6 +66,7 @@ def test_the_file_lists_the_restores_that_have_led_to_its_directory(here):
         "went_back_to": f"{LAST_WRITE}Z",
         "source": f"{here}/backup",
         "archive": f"{here}/archive",
+        "kind": "restore",
     }
     back_up("log", "later")
     restore("later", "second")

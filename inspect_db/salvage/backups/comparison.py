@@ -31,6 +31,7 @@ from typing import Final, Literal
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
+from cursus.formats import timestamps
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
@@ -182,7 +183,10 @@ class Comparison:
         if ours is None or theirs is None:
             return ours is not None
         # The list was already in the directory when the backup was made, so that restore is older.
-        if ours.ctime_ns < theirs.mtime_ns:
+        made_at = self.backup.last_write or 0
+        if self.has_original_file_times:
+            made_at = max(made_at, timestamps.from_unix_ns(theirs.mtime_ns))
+        if timestamps.from_unix_ns(ours.ctime_ns) < made_at:
             return False
         own_list = self._evidence.read(ours.path, theirs.size)
         return own_list != self.backup.evidence.read(ours.path, theirs.size)
@@ -210,8 +214,8 @@ class Comparison:
 
     def get_lifecycle_epochs(self, topic: str) -> tuple[int, int]:
         """The lifecycle epochs of the records in the directory and in the backup."""
-        ours = _find_lifecycle_epoch(self.plan, topic)
-        theirs = _find_lifecycle_epoch(self.backup.plan, topic)
+        ours = self.plan.find_lifecycle_epoch(topic)
+        theirs = self.backup.plan.find_lifecycle_epoch(topic)
         return ours, theirs
 
     @cached_property
@@ -555,21 +559,6 @@ def _was_emptied(log: CheckedLog) -> bool:
     # A broker closes an empty segment for no other reason, and compaction would leave a marker.
     first = log.segments[0].segment
     return not (first.size or first.gaps_allowed)
-
-
-def _find_lifecycle_epoch(plan: Plan, topic: str) -> int:
-    """The lifecycle epoch to which the records of a topic belong.
-
-    Epochs begin at 1. Both the manifest and a marker file in the topic's directory store the epoch.
-    During an unfinished truncation they differ, and the records belong to the marker's epoch.
-    """
-    storage = plan.topics.topics.get(topic)
-    if storage is None:
-        return 1
-    # A directory that is gone has lost its marker too, which looks like an unfinished truncation.
-    if storage.definition is not None and (storage.state == "live" or not storage.directory):
-        return storage.definition.lifecycle_epoch
-    return storage.marker_epoch or 1
 
 
 def find_nearest_offsets(shared: Sequence[tuple[int, int]], start: int, stop: int) -> list[int]:

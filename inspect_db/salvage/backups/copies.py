@@ -13,6 +13,7 @@ from functools import cached_property
 
 from cursus import layout
 from cursus.console.suggestions import suggest_name
+from cursus.evidence.last_write import find_last_write
 from cursus.evidence.misplaced import read_topic_name
 from cursus.formats import timestamps
 from cursus.replay import startup
@@ -62,18 +63,30 @@ class Backup:
 
     @cached_property
     def changed_ns(self) -> int:
-        """The time of the last change to a file. Reading a backup can create its locks."""
+        """The Unix time of the last change to a file, which copying can have made later.
+
+        Locks do not count, because reading a backup can create them.
+        """
         files = (item for item in self.evidence.entries if item.type == "file")
         data = (item for item in files if layout.file_class(item.kind) is not layout.FileClass.LOCK)
         return max((item.mtime_ns for item in data), default=0)
 
+    @cached_property
+    def last_write(self) -> int | None:
+        """The time of the last record or commit, in nanoseconds since 0001-01-01."""
+        return find_last_write(self.evidence, self.plan)
+
+    @property
+    def recency(self) -> tuple[int, int]:
+        """A key that sorts backups from the oldest. File times decide only a tie."""
+        return self.last_write or 0, self.changed_ns
+
     @property
     def date(self) -> str:
-        """The day of the last change in UTC, such as ``2026-12-20``."""
-        timestamp = timestamps.from_unix_ns(self.changed_ns)
+        """The day of the last record or commit in UTC, such as ``2026-12-20``."""
         return (
-            timestamps.format_rfc3339(timestamp)[:10]
-            if timestamps.is_writable(timestamp)
+            timestamps.format_rfc3339(self.last_write)[:10]
+            if self.last_write and timestamps.is_writable(self.last_write)
             else "undated"
         )
 

@@ -215,12 +215,12 @@ def _apply_journal_commits(plan: Plan, group: SavedGroup, epoch: int) -> dict[st
 
 
 def sort_newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
-    """Sort backups by age: by what their ``__consumer_offsets`` show, or else by file times."""
+    """Sort backups by age: by what their ``__consumer_offsets`` show, or else by last writes."""
     return sorted(comparisons, key=cmp_to_key(_compare_age), reverse=True)
 
 
 def _compare_age(first: Comparison, second: Comparison) -> int:
-    """Positive if the first backup is newer. File times come last: ``cp -r`` resets them."""
+    """Positive if the first backup is newer. Times come last, because a clock can be wrong."""
     one, other = first.backup, second.backup
     length_difference = _sum_offsets_topic_ends(one) - _sum_offsets_topic_ends(other)
     relation = Comparison(one.evidence, one.plan, other).find_relation(layout.INTERNAL_TOPIC)
@@ -230,7 +230,7 @@ def _compare_age(first: Comparison, second: Comparison) -> int:
         return 1
     if relation == "other" and begins_after(other.plan, one.plan):
         return -1
-    return one.changed_ns - other.changed_ns
+    return (one.recency > other.recency) - (one.recency < other.recency)
 
 
 def _sum_offsets_topic_ends(backup: Backup) -> int:

@@ -28,6 +28,7 @@ from typing import Final
 from cursus import layout
 from cursus.evidence.checksums import find_backup_change
 from cursus.evidence.fs.identity import is_inside
+from cursus.evidence.last_write import list_commit_times
 from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
@@ -75,8 +76,8 @@ def begins_after(plan: Plan, other: Plan) -> bool:
 
     A recovered broker begins a new ``__consumer_offsets``, whose records have a time.
     """
-    first = min(_list_times(plan), default=None)
-    return first is not None and first > max(_list_times(other), default=timestamps.ZERO)
+    first = min(list_commit_times(plan), default=None)
+    return first is not None and first > max(list_commit_times(other), default=timestamps.ZERO)
 
 
 def _can_be_successor(plan: Plan) -> bool:
@@ -102,8 +103,8 @@ def _supersedes(successor: Comparison, old: Comparison) -> bool:
     ]
     if not _do_most_logs_match(logs):
         return False
-    recovered_at = min(_list_times(successor.backup.plan))
-    last_written = max(_list_times(old.backup.plan), default=timestamps.ZERO)
+    recovered_at = min(list_commit_times(successor.backup.plan))
+    last_written = max(list_commit_times(old.backup.plan), default=timestamps.ZERO)
     # Copying can only make files look newer. Times from before the content are made up.
     changed_at = timestamps.from_unix_ns(old.backup.changed_ns)
     has_real_times = last_written - _TIME_SLACK_NS <= changed_at and old.backup.changed_ns > 0
@@ -116,13 +117,6 @@ def _do_most_logs_match(logs: Sequence[_RestoredLog]) -> bool:
     # Some topics may have been deleted, truncated or compacted since, or their records expired.
     comparable = [it for it in logs if it.restored_end and not it.is_compacted] or logs
     return 2 * sum(it.has_common_records for it in comparable) > len(comparable)
-
-
-def _list_times(plan: Plan) -> Iterator[int]:
-    """Yield the times of group registrations and deletions, last commits, and transactions."""
-    yield from (row.decoded.timestamp for row in plan.consumers.non_snapshot_rows if row.decoded)
-    yield from plan.consumers.snapshots.committed_at.values()
-    yield from (it.updated_at for it in plan.journal.transactions.values())
 
 
 def _has_first_commits(plan: Plan) -> bool:

@@ -443,7 +443,7 @@ class Report:
         assert recoveries == [(bool(self.month.before_recovery),)]
         with inspect_db.open(self.database) as database:
             for restore, (*_, went_back_to) in zip(restores, found, strict=True):
-                assert restore.kept.at < went_back_to <= restore.undone[0].at
+                assert restore.kept.at <= went_back_to < restore.undone[0].at
                 assert self.shown.isdisjoint(restore.undone)
                 inside = [restore.undone[0], restore.undone[-1]]
                 later = [it for it in self.month.ledger.entries if it.at > restore.at]

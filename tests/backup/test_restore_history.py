@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.browse_help import Site
 from support.database_help import rows
-from support.replaced_directories import LOG, WHOLE, files, here, made, replace
+from support.replaced_directories import WHOLE, files, here, made, replace
 
 from cursus.backup import restore_line
 from cursus.backup.staging import back_up
@@ -36,8 +36,7 @@ def times(here, monkeypatch):
     for path in (Path("backup/SHA256SUMS+backup"), *Path("backup").glob("*/*.crc")):
         path.unlink()
     for log in Path("backup").glob("*/*.log"):
-        os.utime(log, (0, datetime(2026, 2, 1, tzinfo=UTC).timestamp()))
-    os.utime(f"backup/{LOG}", (0, datetime(2026, 3, 1, 2, 40, 8, tzinfo=UTC).timestamp()))
+        os.utime(log, (0, datetime(2026, 3, 1, 2, 40, 8, tzinfo=UTC).timestamp()))
 
 
 def restore(source, archive):

@@ -127,4 +127,4 @@ def test_the_preview_shows_a_loss_that_the_counts_hide(story, text, tmp_path):
     log_dir, backup = write_story(tmp_path, story)
     _, said = replace(f"--log-dir={log_dir}", f"--with={backup}", f"--archive={tmp_path}/old")
     assert text in said
-    assert "Groups whose consumer offsets will change or be removed: billing." in said
+    assert 'Groups whose consumer offsets will change or be removed: "billing".' in said

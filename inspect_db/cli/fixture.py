@@ -135,7 +135,7 @@ def new(
     if not sys.stdout.isatty():  # for scripts; a person has just read the path
         click.echo(safe_text(str(folder)))
     if description.missing:
-        print_message(f"Next, {ask_for_review(description.missing)}. A draft fails.")
+        print_message(f"The draft fails until you {ask_for_review(description.missing)}.")
     else:
         print_message("Review case.json, which expects what the inspector reports today.")
     cases = quote(into)

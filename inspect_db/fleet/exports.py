@@ -26,6 +26,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence.fs.identity import is_inside
+from cursus.host.private_files import PRIVATE_DIRECTORY, open_private
 from cursus.host.system import sync_to_disk
 from cursus.host.user_files import sync_folder
 from inspect_db import sources
@@ -41,8 +42,6 @@ lazy from inspect_db.fleet.tables import has_rows
 #: This subdirectory identifies an export directory.
 _MARKER_DIRECTORY: Final = "exports"
 _READY: Final = ".ready-"
-#: The mode of every directory that an export creates, because exports contain the data of brokers.
-_OWNER_ONLY: Final = 0o700
 #: The export of an empty directory has no rows in these tables.
 _DATA_TABLES: Final = ("topics", "partitions", "records", "consumer_groups", "transactions")
 
@@ -95,7 +94,7 @@ def export(
         slug = re.sub(r"[^A-Za-z0-9]+", "-", name)[-40:].strip("-")
         key = f"{slug or 'broker'}-{hashlib.sha256(raw_name).hexdigest()[:16]}"
         staging = os.path.join(folder, f".writing-{key}-{secrets.token_hex(4)}")
-        os.mkdir(staging, _OWNER_ONLY)
+        os.mkdir(staging, PRIVATE_DIRECTORY)
         stack.callback(shutil.rmtree, staging, ignore_errors=True)
         with read_connection(database) as connection:
             # A gap is data that the database lacks, for example because a file was unreadable.
@@ -132,10 +131,10 @@ def prepare(folder: str) -> None:
     Raises :class:`Failure` and ``OSError``.
     """
     with suppress(FileExistsError):
-        os.mkdir(folder, _OWNER_ONLY)
+        os.mkdir(folder, PRIVATE_DIRECTORY)
     if _list_names(folder) and not _is_export_directory(folder):
         raise Failure(f"{folder} is not a directory of exports; name a new or empty directory")
-    os.makedirs(os.path.join(folder, _MARKER_DIRECTORY), _OWNER_ONLY, exist_ok=True)
+    os.makedirs(os.path.join(folder, _MARKER_DIRECTORY), PRIVATE_DIRECTORY, exist_ok=True)
 
 
 def _is_export_directory(folder: str) -> bool:
@@ -203,7 +202,7 @@ def _move_ready(folder: str) -> None:
         ready = os.path.join(folder, name)
         tables = _list_names(ready)
         for table in tables:
-            os.makedirs(os.path.join(folder, table), _OWNER_ONLY, exist_ok=True)
+            os.makedirs(os.path.join(folder, table), PRIVATE_DIRECTORY, exist_ok=True)
             target = os.path.join(folder, table, f"{name.removeprefix(_READY)}.parquet")
             os.rename(os.path.join(ready, table), target)
         for table in (*tables, "."):
@@ -232,6 +231,6 @@ def _lock_exports(folder: str, kind: int) -> Iterator[None]:
     if kind == fcntl.LOCK_SH and not os.path.exists(path):
         yield
         return
-    with open(path, "rb" if kind == fcntl.LOCK_SH else "ab") as file:
+    with open(path, "rb") if kind == fcntl.LOCK_SH else open_private(path, "ab") as file:
         fcntl.flock(file, kind)
         yield

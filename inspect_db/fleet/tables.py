@@ -10,10 +10,9 @@ from only a part of a log directory (its ``coverage`` says which part), or becau
 be read or decoded (a ``Gap``).
 """
 
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import islice
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ import pyarrow.parquet as pq
 
 from cursus.console.progress import tick
 from cursus.console.terminal import format_quantity
+from cursus.host.private_files import open_private
 from inspect_db.fleet.columns import (
     EXPORTS,
     RAW_SUFFIX,
@@ -119,8 +119,7 @@ def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:
     count = size = 0
     buffered = []
     with (
-        # An export has the data of a broker, and its directory can be open to other accounts.
-        open(path, "wb", opener=partial(os.open, mode=0o600)) as file,
+        open_private(path, "wb") as file,
         pq.ParquetWriter(file, schema, compression="zstd") as writer,
     ):
         for batch in batches:

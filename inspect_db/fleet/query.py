@@ -26,8 +26,8 @@ from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.lexer import words_of
 from inspect_db.sql.notes.record_times import describe_untimed, may_filter_by_time
-from inspect_db.sql.parameters import STORED_TIME_ADVICE, compares_time_forms
 from inspect_db.sql.scope import read_statement_scope
+from inspect_db.sql.times.comparisons import convert_times
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
 _NATIVE_TYPES: Final = re.compile(
@@ -81,13 +81,12 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                     *_report_lost_files(connection, folder, mentioned_tables),
                     *_report_incomplete_tables(connection, mentioned_tables),
                 ]
-                relation = _prepare_query(connection, sql)
-                used_names = words | {column.lower() for column in relation.columns}
+                columns, relation = _prepare_query(connection, sql)
+                used_names = words | {column.lower() for column in columns}
                 notes += _report_missing_columns(connection, folder, mentioned_tables, used_names)
                 if uses_times and "records" in tables:
                     notes += _report_untimed(connection, read_statement_scope(sql, {}).topic)
-                    notes += [STORED_TIME_ADVICE] * compares_time_forms(sql)
-                yield QueryResult(relation.columns, _iter_rows(relation), notes)
+                yield QueryResult(columns, _iter_rows(relation), notes)
         except UnicodeEncodeError:
             raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
         except duckdb.Error as error:
@@ -138,10 +137,15 @@ def _glob_safe_path(folder: str) -> Iterator[str]:
         yield link
 
 
-def _prepare_query(connection: duckdb.DuckDBPyConnection, sql: str) -> duckdb.DuckDBPyRelation:
+def _prepare_query(
+    connection: duckdb.DuckDBPyConnection, sql: str
+) -> tuple[list[str], duckdb.DuckDBPyRelation]:
+    """Return the columns of a query as it was typed, and the query with its times converted."""
     if not _is_query(connection, sql):
         raise Failure("--sql must be one query, such as select or describe; exports are read-only")
-    return connection.sql(sql)
+    converted = convert_times(None, sql, {}).sql
+    typed = connection.sql(sql)
+    return typed.columns, typed if converted == sql else connection.sql(converted)
 
 
 def _is_query(connection: duckdb.DuckDBPyConnection, sql: str) -> bool:

@@ -11,7 +11,7 @@ with an expression or a column of type ``ANY``, and sorts every number before ev
 Values that a user has entered are therefore bound as text, and each use of a value is adapted::
 
     key > :n           unchanged: the column holds names
-    committed_at > :n  the stored form of a time; the start of a time, such as 2030, stays text
+    committed_at > :n  left to :mod:`inspect_db.sql.times`, which converts literals too
     x = :n             x in (:n, cast(:n as numeric)), which finds the text and the number
     x in (:n, :m)      the list gets both forms too
     x > :n             x > cast(:n as numeric)
@@ -29,18 +29,18 @@ indexes into the words. A *lookup* is a statement that tests whether the databas
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Any, Final, Literal
 
-from cursus.formats.timestamps import USER_TIME_EXAMPLE
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.columns import NUMBERS, Kind, column_kind
 from inspect_db.sql import name_lookup
-from inspect_db.sql.catalogue import QueryError, parse_time_parameter
+from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.lexer import literals_of, tokens_of, words_of
 from inspect_db.sql.python_values import NumberText, as_number
+from inspect_db.sql.times.comparisons import convert_times
 from inspect_db.sql.user_tables import UserColumn
 from inspect_db.values import DIGITS, SIGNED_MAX, to_sql_number
 
@@ -59,9 +59,6 @@ _NUMBER: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?", re.ASCII | 
 _CANONICAL_NUMBER: Final = re.compile(
     r"0|-?[1-9]\d{0,17}|(?=.{3,15}\Z)-?(0(?!\.0000)|[1-9]\d*)\.\d*[1-9]"
 )
-_START_OF_TIME: Final = re.compile(
-    r"\d{4}(-\d\d(-\d\d([T ]\d\d(:\d\d(:\d\d(\.\d+)?)?)?)?)?)?", re.ASCII
-)
 _EQUALITY: Final = {"=": "in", "==": "in", "<>": "not in", "!=": "not in"}
 _ORDER_OPERATORS: Final = frozenset(("<", "<=", ">", ">=", "between"))
 _COMPARISON: Final = frozenset((*_EQUALITY, *_ORDER_OPERATORS, "is"))
@@ -75,7 +72,6 @@ _TEXT_FUNCTIONS: Final = frozenset(
     ("date", "datetime", "time", "strftime", "substr", "substring", "lower", "upper", "trim")
 )
 _TIME_FORMATTERS: Final = frozenset(("datetime", "strftime", "replace"))
-_TIME_FUNCTIONS: Final = frozenset(("date", "datetime", "strftime", "unixepoch", "julianday"))
 #: After these words, a bracket is no call of a function.
 _BEFORE_BRACKET: Final = frozenset(
     ("and", "or", "not", "is", "where", "on", "having", "when", "then", "else", "select", "between")
@@ -84,27 +80,6 @@ _TYPES: Final = frozenset(("text", "blob", "integer", "int", "real", "numeric"))
 #: How each word changes the nesting depth.
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 _NAME_KINDS: Final = frozenset(("name", "bytes"))
-_NOT_A_TIME_NOTE: Final = (
-    "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
-    "is, so the result may not cover the period that you meant."
-)
-STORED_TIME_ADVICE: Final = (
-    "the statement compares times in two different forms, so the result can be wrong. Times are "
-    "stored as text in UTC, with a T before the hour and nine decimals. Compare the column itself "
-    "with a time like '2026-09-15T12:00:00.000000000Z'"
-)
-TIME_FORMS_NOTE: Final = (
-    f"{STORED_TIME_ADVICE} or strftime('%Y-%m-%dT%H:%M:%f000000Z', 'now', '-1 minute')."
-)
-#: Such a time sorts before the stored form of the same moment.
-_SHORT_TIME: Final = re.compile(r"'\d{4}-\d\d-\d\dt\d\d:[\d:.]+(\+00:?00)?'")
-#: Lower-case tokens for a time that sorts like the stored ones, and for one that does not.
-_TIME_WITH_T: Final = re.compile(r"'\d{4}-\d\d-\d\dt\d.*")
-_TIME_IN_OTHER_FORM: Final = re.compile(
-    r"current_timestamp|\d{9,}|'\d{4}-\d\d-\d\d( \d.*|t[\d:.]+[+-](?!00:?00)[\d:]+'"
-    # Stored times have nine decimals. After fewer, a Z sorts behind the rest of that second.
-    r"|t[\d:]+(\.\d{0,8})?z')"
-)
 #: Columns that always contain blobs, even if the bytes are valid text.
 _BLOBS: Final = frozenset(("canonical", "content"))
 #: An operand is followed through at most this many tokens, so that a long statement stays cheap.
@@ -149,6 +124,7 @@ def resolve_and_adapt(
     *,
     entered_as_text: bool,
     user_columns: UserColumns = None,
+    with_times: bool = True,
 ) -> tuple[AdaptedStatement, dict[str, Any]]:
     """Resolve pasted values and rewrite the statement for them. Return both.
 
@@ -157,16 +133,15 @@ def resolve_and_adapt(
 
     A name that was pasted from earlier output may have quotes or escapes. Resolving replaces it
     with the value that the database contains.
+
+    Raises :class:`QueryError` if times would compare wrongly. Without ``with_times``, they are left
+    as they are, which only the stored results of old regression cases need.
     """
     values = dict(arguments)
     words, aliases = _padded_words(sql, user_columns)
     lookups = name_lookup.build_lookups(words)
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words))
-    if compares_time_forms(sql, user_columns):
-        notes.append(TIME_FORMS_NOTE)
-    if user_columns:
-        notes += _notes_on_user_times(connection, words, aliases, user_columns)
     uses = _find_uses(sql, words, aliases)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)
@@ -189,95 +164,11 @@ def resolve_and_adapt(
     statement = adapt_statement(
         sql, values, entered_as_text=entered_as_text, user_columns=user_columns
     )
-    return replace(statement, notes=(*notes, *statement.notes)), values
-
-
-def _notes_on_user_times(
-    connection: SqlConnection,
-    words: Sequence[str],
-    aliases: Mapping[str, int],
-    user_columns: Mapping[int, UserColumn],
-) -> Iterator[str]:
-    """Check the form of a user's columns that are compared with our times, or that may be."""
-    # A value is not followed through subqueries, so there any column with times is a suspect.
-    is_indirect = (
-        words.count("select") > 1
-        and _TIME_FUNCTIONS.isdisjoint(words)
-        and any(
-            "time" in {_kind_ending_at(words, at - 1, {}), _kind_starting_at(words, at + 1, {})}
-            for at, word in enumerate(words)
-            if word in _ORDER_OPERATORS and not words[at + 1].startswith(tuple("':@$"))
-        )
-    )
-    for index, column in user_columns.items():
-        first = index
-        while words[first - 1] == ".":
-            first -= 2
-        is_compared = _kind_of_other_side(words, first, index, aliases) == "time"
-        if is_compared or (is_indirect and column.has_times(connection)):
-            yield from column.notes_on_times(connection)
-
-
-def compares_time_forms(sql: str, user_columns: UserColumns = None) -> bool:
-    """Is a stored time compared with one in another form, such as that of ``datetime()``?
-
-    A space sorts before ``T``, and a number before any text, so SQLite compares only the dates, or
-    nothing. The statement is not rewritten, because it must give the same rows in every client.
-    """
-    words, _ = _padded_words(sql, user_columns)
-    if "appended_at" in words and _misses_whole_second(words):
-        return True
-    return _is_compared_with(words, _TIME_WITH_T, "datetime") or _is_compared_with(
-        _collapse_time_calls(words), _TIME_IN_OTHER_FORM, "time"
-    )
-
-
-def _misses_whole_second(words: Sequence[str]) -> bool:
-    """Would a short time misplace the records of its own second, whose times have no fraction?"""
-    indexes = [index for index, word in enumerate(words) if _SHORT_TIME.fullmatch(word)]
-    aliases = _find_aliases(words)
-    return any(
-        words[index - 1] not in {">=", "<", "between"}
-        and words[index + 1] not in {"<=", ">"}
-        and _infer_operand_kind(words, index, aliases) == "time"
-        for index in indexes[:_MAX_LOOKAROUND]
-    )
-
-
-def _is_compared_with(words: Sequence[str], value: re.Pattern[str], kind: OperandKind) -> bool:
-    aliases = _find_aliases(words)
-    indexes = [index for index, word in enumerate(words) if value.fullmatch(word)]
-    return any(
-        _infer_operand_kind(words, index, aliases) == kind for index in indexes[:_MAX_LOOKAROUND]
-    )
-
-
-def _collapse_time_calls(words: Sequence[str]) -> list[str]:
-    """Replace each call of a time function, or subquery for one, by a single token.
-
-    That is ``current_timestamp`` if the result has a space or is a number, else ``current_date``.
-    """
-    collapsed, index = [], 0
-    while index < len(words):
-        word = words[index]
-        is_subquery = word == "(" and words[index + 1] == "select"
-        call = index + 2 if is_subquery else index
-        if (
-            words[call] in _TIME_FUNCTIONS
-            and words[call + 1] == "("
-            and (last := _find_closing(words, index if is_subquery else call + 1)) > 0
-            and (not is_subquery or words[index - 1] in _COMPARISON)
-        ):
-            function, form = words[call], words[call + 2]
-            sorts_as_stored = function == "date" or (
-                function == "strftime" and " " not in form and form != "'%s'"
-            )
-            word, index = "current_date" if sorts_as_stored else "current_timestamp", last
-            while words[index + 1] in _ARITHMETIC and words[index + 2].isdigit():
-                index += 2
-        collapsed.append(word)
-        index += 1
-    return collapsed
+    if with_times:
+        converted = convert_times(connection, statement.sql, values)
+        statement = AdaptedStatement(converted.sql, {**statement.originals, **converted.originals})
+        notes += converted.notes
+    return replace(statement, notes=tuple(notes)), values
 
 
 def _find_uses(
@@ -349,24 +240,14 @@ def adapt_statement(
     reads_json = not {"json_each", "json_tree"}.isdisjoint(words)
     parts: list[str] = []
     originals: dict[str, str] = {}
-    notes: dict[str, str] = {}
     copied_up_to = 0
     for index, token in enumerate(tokens):
         value = arguments.get(token[0][1:]) if _PARAMETER.fullmatch(token[0]) else None
         if value is None or value == "":  # a form sends its blank fields
             continue
         operand_kind = _infer_operand_kind(words, index, aliases)
-        converted: str | None = None
-        is_safe_anywhere = True
         if operand_kind == "time":
-            try:
-                converted = _time_literal(token[0], str(value))
-            except QueryError:
-                # 0 or a word can stand for "no limit", so the statement still runs.
-                notes[token[0]] = _NOT_A_TIME_NOTE.format(
-                    token[0][1:], str(value)[:40], USER_TIME_EXAMPLE
-                )
-                operand_kind = None
+            continue
         # The key of json_each() can be a number, and so can an alias that is compared by size.
         is_order_comparison = _ORDER_OPERATORS.intersection(
             (words[_operator_index(words, index)], words[index + 1])
@@ -377,10 +258,9 @@ def adapt_statement(
             and (is_order_comparison or reads_json)
         ):
             continue
-        if converted is None:
-            converted, is_safe_anywhere = _conversion_sql(
-                token[0], value, operand_kind, entered_as_text
-            )
+        converted, is_safe_anywhere = _conversion_sql(
+            token[0], value, operand_kind, entered_as_text
+        )
         if converted is None:
             continue
         first, new_sql = _build_replacement(words, index, token[0], converted, is_safe_anywhere)
@@ -392,7 +272,7 @@ def adapt_statement(
         parts += [sql[copied_up_to:start], marked]
         originals[marked] = originals[new_sql] = sql[start : token.end()]
         copied_up_to = token.end()
-    return AdaptedStatement("".join(parts) + sql[copied_up_to:], originals, tuple(notes.values()))
+    return AdaptedStatement("".join(parts) + sql[copied_up_to:], originals)
 
 
 def _conversion_sql(
@@ -418,16 +298,6 @@ def _conversion_sql(
         case int() | float() if operand_kind in _NAME_KINDS and value % 1 == 0:
             return f"'{int(value)}'", True
     return None, False
-
-
-def _time_literal(parameter: str, text: str) -> str:
-    """An SQL literal that compares correctly with stored times. Raises :class:`QueryError`."""
-    if _START_OF_TIME.fullmatch(text.strip()):
-        start = text.strip().replace(" ", "T")
-        # A time of day must equal the stored form of that very moment.
-        rest = "0000-00-00T00:00:00.000000000Z"[len(start) :] if ":" in start else ""
-        return f"'{start}{rest}'"
-    return f"'{parse_time_parameter(f'parameter {parameter[1:]}', text)!s}'"
 
 
 def _numeric_sql(parameter: str, text: str) -> str:

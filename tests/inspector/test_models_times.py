@@ -68,8 +68,9 @@ def test_a_time_without_a_zone_beside_an_unknown_form_is_refused(connection):
         connection.scalar(sa.select(func.printf("%s", AT) > MOMENT.replace(tzinfo=None)))
 
 
-def test_a_time_in_another_form_is_logged_and_raises_no_warning(connection, caplog):
-    statement = sa.text("select count(*) from events where at >= '2020-01-01T00:00:00Z' and :yes")
-    with warnings.catch_warnings(action="error"):
-        assert connection.scalar(statement, {"yes": "1"}) > 0
-    assert "two different forms" in caplog.text
+def test_a_literal_is_converted_or_refused_in_a_statement_without_parameters(connection):
+    sql = "select count(*) from (select min(at) as t from events) where t >= {}"
+    second = connection.scalar(sa.select(func.min(AT)))[:19]
+    assert connection.scalar(sa.text(sql.format(f"'{second}Z'"))) == 1
+    with pytest.raises(QueryError, match="another form"):
+        connection.scalar(sa.text(sql.format("datetime('now')")))

@@ -81,7 +81,7 @@ NOON = datetime(2026, 9, 7, 10, 30, tzinfo=UTC)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compare", [operator.le, operator.gt])
+@pytest.mark.parametrize("compare", [operator.lt, operator.ge])
 @pytest.mark.parametrize(
     ("value", "stored"),
     [
@@ -99,7 +99,7 @@ def test_the_models_compare_times_as_times(value, stored, compare):
     expected = sum(compare(at, stored) for at in times)
     assert 0 < expected < len(times)
     count = sa.select(sa.func.count()).select_from(EVENTS)
-    sign = "<=" if compare is operator.le else ">"
+    sign = "<" if compare is operator.lt else ">="
     for condition in (
         compare(EVENTS.c.at, value),
         compare(sa.func.coalesce(EVENTS.c.at, None), value),

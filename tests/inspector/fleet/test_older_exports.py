@@ -68,7 +68,7 @@ def test_a_column_that_every_export_lacks_is_null(release, table, column, type_,
 
 
 def test_a_filter_on_the_time_of_older_records_matches_none_and_says_why(tmp_path):
-    sql = "select count(*) from records where topic = 'parcels' and appended_at > '2026-01-01'"
+    sql = "select count(*) from records where topic = 'parcels' and appended_at >= '2026-01-01'"
     with run_query(unpack_exports("0.19.0", tmp_path), sql) as answer:
         assert list(answer.rows) == [[0]]
         assert "has null in appended_at for 1 broker" in answer.notes[0]

@@ -105,38 +105,10 @@ def test_our_names_mean_nothing_in_a_foreign_file(name, table, tmp_path):
         assert "mean version" in database.sql(f'select "verson" from {table_sql}').notes[0]
 
 
-def test_times_in_another_form_get_advice_that_works(tmp_path):
-    with open_with(write(tmp_path / "a", DEPLOYS)) as database:
-        sql = "select count(*) from events e, d.deploys x where id = 5 and e.at < {}"
-        advice = database.sql(sql.format("x.at")).notes[0].split("`")[1]
-        right = database.sql(sql.format("'2026-09-08T07:00:00.000000000Z'"))
-        assert database.sql(sql.format(advice.replace("COLUMN", "x.at"))) == right
-        assert database.sql(sql.format(":t"), t="2026-09-08 07:00") == right
-        assert database.sql(sql.format("x.at")).rows != right.rows
-
-
 def test_a_foreign_view_cannot_read_the_log_directory(tmp_path):
     path = write(tmp_path / "a", "create view v as select payload(1, 0)")
     with open_with(path) as database, pytest.raises(Failure, match="unsafe use"):
         database.sql("select * from d.v")
-
-
-@pytest.mark.parametrize(
-    ("sql", "is_noted"),
-    [
-        ("select 1 from events e where e.at >= (select max(at) from d.deploys where id = 5)", True),
-        (
-            "with x as (select at as t from d.deploys) select 1 from x, events e where t < e.at",
-            True,
-        ),
-        ("select x.at from events e, d.deploys x where e.at >= '2026-09-08' and id < 6", False),
-        ("select id from events e, d.deploys where e.at < (select built_at from build)", False),
-    ],
-)
-def test_times_that_are_compared_through_a_subquery_get_the_advice(sql, is_noted, tmp_path):
-    with open_with(write(tmp_path / "a", DEPLOYS)) as database:
-        notes = [note for note in database.sql(sql).notes if "your column" in note]
-    assert [note.split()[2] for note in notes] == ['"at"'] * is_noted
 
 
 def test_the_shell_lists_and_describes_a_users_tables(tmp_path):

@@ -116,6 +116,7 @@ def run_search(
     seconds: float = math.inf,
     escaped: bool = False,
     row_filter: str = "true",
+    accepts_cut_payloads: bool = False,
 ) -> SearchResult:
     """Check and run a search by key or text, without the note on the journal.
 
@@ -124,6 +125,9 @@ def run_search(
     :class:`QueryError`.
 
     ``escaped`` says that the arguments may contain the backslash escapes that the web pages print.
+
+    Without a ``reader``, a search for a text fails if the database lacks a part of a payload. With
+    ``accepts_cut_payloads``, that is one of the result's ``gaps`` instead.
     """
     started = time.monotonic()
     row_limit = math.inf if max_rows is None else max_rows
@@ -154,6 +158,9 @@ def run_search(
     )
     read_chunks = partial(ChunkReader, connection, reader, SEARCHES[query.name], row_filter)
     chunks = read_chunks(start)
+    cut = None if reader else payloads.note_on_search(connection, chunks.table.name, row_filter)
+    if cut and not accepts_cut_payloads:
+        raise QueryError(cut)
     with _translate_full_disk():
         if isinstance(text, str):
             # All records decide what the text means, so that it is the same after any ``start``.
@@ -163,7 +170,7 @@ def run_search(
         search = _Search(chunks, query, text)
         search.copy_candidates(row_limit, started + seconds)
         result = search.run_query(values)
-    gaps = tuple(search.iter_notes())
+    gaps = (*search.iter_notes(), *([cut] if cut else []))
     messages += [*gaps, *causes.notes_on_query(connection, query, values)]
     return SearchResult(
         _result_columns(query),
@@ -379,11 +386,6 @@ class _Search:
         chunks = self.chunks
         if self.stop:
             yield self.stop.note
-        if chunks.reader is None:
-            yield from filter(
-                None,
-                [payloads.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
-            )
         for file_id, count in list(self._unsearched_counts.items())[:_MAX_LISTED_FILES]:
             error = self._read_errors[file_id]
             yield f"{format_quantity(count, 'payload')} could not be searched: {error}."
@@ -451,6 +453,7 @@ def notes_on_journal(
         seconds=seconds,
         escaped=escaped,
         row_filter="not in_log",
+        accepts_cut_payloads=True,
     )
     outcomes = Counter(map(itemgetter(result.columns.index("outcome")), result.rows))
     limits = tuple(f"in the journal, {note}" for note in result.gaps)

@@ -50,7 +50,7 @@ def run_named_query(path, name, **arguments):
     needed = {
         it.name: required()[it.name] for it in named_queries()[name].parameters if it.required
     }
-    with inspect_db.open(path) as opened:
+    with inspect_db.open(path, path.with_name("data")) as opened:
         return opened.query(name, **needed | arguments)
 
 

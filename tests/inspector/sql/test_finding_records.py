@@ -47,7 +47,7 @@ def generate_values(seed, count):
 class FrontEnds:
     """A log directory, its database, and the four front ends. Each returns rows and notes."""
 
-    def __init__(self, folder, records, groups=(), payload_bytes=200):
+    def __init__(self, folder, records, groups=(), payload_bytes=100_000):
         self.log_dir, self.path, self.groups = folder / "log", folder / "a.db", []
         with BlockingRuntime.start(str(self.log_dir)) as runtime:
             runtime.storage.create_topic("t", {"partitions": 1})
@@ -186,7 +186,7 @@ def front_ends(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_a_search_resolves_json_escapes_and_counts_cut_payloads(front_ends, front_end):
+def test_a_search_resolves_json_escapes(front_ends, front_end):
     ask = getattr(front_ends, front_end)
     for text, offsets in {
         "Müller": [0, 1, 2, 3],
@@ -195,19 +195,21 @@ def test_a_search_resolves_json_escapes_and_counts_cut_payloads(front_ends, fron
         "<c>/d": [0, 1, 2],
         "C:\\Users": [4],
         "Möller": [],
+        "late": [3, 4],
     }.items():
         assert column(ask("payload_search", text=text)) == offsets, text
-    rows, notes = ask("payload_search", text="late")
-    # A broker's own records are searched too.
-    ((cut,),) = help_.rows(
-        front_ends.path, "select count(*) from records where payload_bytes > 200"
-    )
-    assert not rows
-    assert f"{cut} payloads could not be searched in full" in notes
-    for tables in ("records", "main.records", "topics as t, records", "(select * from records)"):
-        _, notes = ask(f"select count(*) as n from {tables} where payload like '%late%'")
-        assert f"{cut} payloads could not be read in full" in notes
-    assert "payload" not in ask("select max(key) as k, count(*) as n from records")[1]
+
+
+def test_a_search_fails_if_it_has_only_the_beginning_of_a_payload(front_ends, tmp_path):
+    inspect_db.build(front_ends.log_dir, tmp_path / "a.db", payload_bytes=200)
+    message = "2 payloads could not be searched in full"
+    with inspect_db.open(tmp_path / "a.db") as database, pytest.raises(Failure, match=message):
+        database.query("payload_search", text="late")
+    site = Site({"a": tmp_path / "a.db"})
+    assert message in site.get("/a/query-payload_search.json?text=late").json()["error"]
+    # The search page also finds keys, so it lists what it has not searched.
+    found = site.json("/-/cursus/a/search.json?q=Müller")
+    assert (found["complete"], message in " ".join(found["notes"])) == (False, True)
 
 
 @pytest.mark.parametrize("front_end", ["command", "python", "browser"])
@@ -247,17 +249,6 @@ def test_the_page_of_records_finds_a_pasted_key(front_ends, pasted):
 def test_the_search_runs_in_plain_sqlite(front_ends):
     sql = named_queries()["payload_search"].sql.replace(":text", "?1")
     assert [row[2] for row in help_.rows(front_ends.path, sql, "Müller")] == [0, 1, 2, 3]
-
-
-def test_functions_and_attached_databases_note_cut_payloads(front_ends):
-    with inspect_db.open(
-        front_ends.path, front_ends.log_dir, {"old": str(front_ends.path)}
-    ) as database:
-        sql = "select 1 from records where key = :k and instr(payload(file_id, position{}), 'late')"
-        assert "1 payload of more than 65,536" in database.sql(sql.format(""), k=b"\xff").notes[0]
-        whole = database.sql(sql.format(", 99999"), k=b"\xff")
-        assert (whole.rows, whole.notes) == ([(1,)], ())
-        assert database.sql("select payload from old.records").notes[0].startswith("old: ")
 
 
 @pytest.mark.slow

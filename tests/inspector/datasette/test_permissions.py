@@ -190,7 +190,7 @@ def test_table_permissions_also_cover_a_new_route(source, database, monkeypatch)
     for _ in range(2):  # the statement is in the cache of the connection
         assert own.get("/new", headers=cookie).text.endswith(" rows")
         assert own.get("/new").status_code == 403
-    assert "orders" in own.get("/a/query-payload_search.csv?text=385", headers=cookie).text
+    assert "orders" in own.get("/a/query-records_of_key.csv?key=order-00211", headers=cookie).text
 
 
 def test_a_plugin_that_denies_a_table_is_obeyed(database):

@@ -292,14 +292,13 @@ def test_payloads_of_the_journal_are_never_silently_left_out(shop, tmp_path):
         "the journal has 1 record with this text that no log has (1 open). To see it, run the "
         "query journal_records -p text=other",
     )
-    rows, notes = ask("python", shop / "bare.db", None, "journal_records", text="other")
-    assert (rows, "--evidence" in notes) == (0, True)
-    with pytest.raises(Failure, match="--evidence"):
-        ask("python", shop / "bare.db", None, "payload_search", text="other")
+    for name in ("journal_records", "payload_search"):
+        with pytest.raises(Failure, match="--evidence"):
+            ask("python", shop / "bare.db", None, name, text="other")
     with pytest.raises(Failure, match="needs -p text"):
         ask("python", shop / "bare.db", shop / "log", "payload_search")
-    with inspect_db.open(shop / "bare.db") as database:
-        assert "payloads are null" in database.sql("select payload from staged_records").notes[0]
+    with pytest.raises(Failure, match="--evidence"), inspect_db.open(shop / "bare.db") as database:
+        database.sql("select payload from staged_records")
     log_dir = shutil.copytree(shop / "log", tmp_path / "log")
     (log_dir / "__transaction_state.journal").unlink()
     _, notes = ask("python", shop / "bare.db", log_dir, "payload_search", text="other")

@@ -157,14 +157,14 @@ def test_each_front_end_warns_and_refuses(front_end):
     [
         ("committed_offset > :p", "5", "5"),
         ("partition = :p", "1", "1"),
-        ("committed_at > :p", "2030", "'2030'"),
+        ("committed_at >= :p", "2030", "'2030'"),
         ("committed_at < :p", "2030", "'2030'"),
-        (":p < c.committed_at", "2030", "'2030'"),
-        ("committed_at between '2' and :p", "2030", "'2030'"),
-        ("coalesce(committed_at, '') > :p", "2030", "'2030'"),
+        (":p <= c.committed_at", "2030", "'2030'"),
+        ("committed_at between :p and '9'", "2020", "'2020'"),
+        ("coalesce(committed_at, '') >= :p", "2030", "'2030'"),
         ("substr(committed_at, 1, 4) >= :p", "2030", "'2030'"),
-        ("t > :p", "2030", "'2030'"),
-        ("committed_at > :p", "2026-09-07 10", "'2026-09-07T10'"),
+        ("t >= :p", "2030", "'2030'"),
+        ("committed_at >= :p", "2026-09-07 10", "'2026-09-07T10'"),
         ("committed_at > :p", "2026-09-07T12:30:00+02:00", "'2026-09-07T10:30:00.000000000Z'"),
         ("length(committed_at) > :p", "5", "5"),
     ],
@@ -187,18 +187,18 @@ def test_a_parameter_means_what_its_column_holds(front_end, condition, value, li
     [
         ("committed_at >= :p", 0),
         (":p = 'all' or committed_at > :p", "all"),
+        ("committed_at = :p or committed_at <> '7 Sep 2026, 10:00'", "2026-09-07 10:00"),
     ],
 )
-def test_a_value_beside_a_time_that_is_no_time_gets_a_note(front_end, condition, value):
+def test_a_condition_on_times_that_leaves_out_nothing_finds_all(front_end, condition, value):
     sql = "select count(*) as n from snapshots"
     response = front_end("compacted", f"{sql} where {condition}", {"p": value})
     assert response.rows == table(["n"], help_.rows(database("compacted"), sql))
-    assert [f"'{value}' is not a time like" in note for note in response.notes] == [True, False]
 
 
 @pytest.mark.parametrize("year", [2030, datetime(2030, 1, 1, tzinfo=UTC)])
 def test_python_compares_a_year_and_a_datetime_as_times(year):
-    sql = "select count(*) filter (where committed_at > :y) as n, :t as t from snapshots"
+    sql = "select count(*) filter (where committed_at >= :y) as n, :t as t from snapshots"
     with inspect_db.open(database("compacted")) as opened:
         assert opened.sql(sql, y=year, t="5").rows == [(0, "5")]
 
@@ -236,7 +236,7 @@ def test_notes_and_hints_obey_permissions(denied, hidden):
 
 
 def test_the_filters_of_a_table_compare_like_parameters():
-    assert site("compacted").json("/a/snapshots.json?committed_at__gt=2030")["rows"] == []
+    assert site("compacted").json("/a/snapshots.json?committed_at__gte=2030")["rows"] == []
     rows = site("compacted").json("/a/partitions.json?partition=1&_shape=array")
     assert {row["partition"] for row in rows} == {1}
 

@@ -1,9 +1,10 @@
 -- title: Damaged, unreachable and missing offsets
--- question: Which offsets of a partition are damaged, unreachable, or missing?
+-- question: Which offsets of a partition are damaged, corrupt, unreachable, or missing?
 -- occasion: damage and backups
 -- how to read: A `missing` record is not on the disk. An `unreachable` record follows an error in
 --   its file, so no broker reads it, but `inspect-db dump` shows it. A `damaged` record cannot be
---   decoded. Damaged and unreachable records at the end of a log may never have been acknowledged.
+--   decoded. A `corrupt` record does not match its checksum, so a broker does not serve it.
+--   Damaged and unreachable records at the end of a log may never have been acknowledged.
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,

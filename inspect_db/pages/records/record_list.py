@@ -144,7 +144,7 @@ def _list_lost_ranges(
     losses = fetch_all(
         connection,
         "select kind, first_offset, last_offset, records from damage "
-        "where topic = ? and partition = ? and kind <> 'unreachable' "
+        "where topic = ? and partition = ? and kind in ('missing', 'damaged') "
         "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
         f"order by first_offset {'desc' if selection.newest else ''} limit {_MAX_LOST_RANGES + 1}",
         (
@@ -347,7 +347,7 @@ def gap_before(
         lambda: fetch_one(
             connection,
             "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "
-            "and kind <> 'unreachable' and ? between first_offset and last_offset",
+            "and kind in ('missing', 'damaged') and ? between first_offset and last_offset",
             (*topic_partition, to_sql_number(offset - 1 if requested is None else requested)),
         )
     )

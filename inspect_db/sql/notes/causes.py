@@ -40,10 +40,10 @@ StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
 
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
-#: Unreachable records are on the disk, so a search finds them.
+#: Unreachable and corrupt records are on the disk, so a search finds them.
 _LOST_OFFSETS: Final = """
 select topic, partition, records from damage
-where kind <> 'unreachable' and (:topic is null or topic = :topic)
+where kind in ('missing', 'damaged') and (:topic is null or topic = :topic)
 """
 _JOURNAL_QUERIES: Final = frozenset(("timeline", "transaction_history"))
 _OLDER_FRAMES_NOTE: Final = (

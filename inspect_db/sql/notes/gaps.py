@@ -254,7 +254,7 @@ def _damage_gaps(connection: SqlConnection, schema: str) -> Iterator[Gap]:
         f"select 1 from \"{schema}\".sqlite_schema where name = 'damage' and type = 'table'"
     ).fetchone():
         for (stored,) in connection.execute(
-            f"select distinct topic from \"{schema}\".damage where kind != 'unreachable'"
+            f"select distinct topic from \"{schema}\".damage where kind in ('missing', 'damaged')"
         ):
             topic = from_name(stored)
             reason = f"missing or damaged records in {_describe_path(topic)}"

@@ -67,7 +67,11 @@ def _list_restored_logs(side: Side) -> set[tuple[Any, ...]]:
 
 
 def _read_identities(side: Side) -> dict[str, list[Any]]:
-    """Read the epoch and the instance ID of each topic. Either can be unknown."""
+    """Read the epoch and the instance ID of each topic. Either can be unknown.
+
+    A truncation writes its marker file last. While the manifest is ahead of that, the logs can be
+    of either epoch.
+    """
     if side.report_details is not None:
         return {}
     sql = f"select topic, {read_sql_script('load', 'log_epoch.sql')}, instance_id from topics"

@@ -58,6 +58,7 @@ select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, s.siz
     exists (
         select 1 from damage as d
         where d.topic = s.topic and d.partition = s.partition and d.first_offset < s.base_offset
+          and d.kind <> 'corrupt'
     ) as after_loss,
     lead(s.base_offset) over (partition by s.topic, s.partition order by f.path) as next_base
 from segments as s join files as f using (file_id)

@@ -59,3 +59,41 @@ create table if not exists restores (file_id, position, restored_at, went_back_t
 alter table restores add kind text;
 update restores set kind = iif(went_back_to is null, 'recovery', 'restore'),
     went_back_to = iif(went_back_to between '2000' and restored_at, went_back_to, null);
+
+-- The table damage now has the corrupt records. Findings name only the first 1,000 of a file, and
+-- the checksum states of the records have the others. A schema before 12 has no such states.
+create table if not exists _record_runs (file_id, first_position, last_position, checksum);
+create temp table corrupt_offsets as
+select s.topic, s.partition, json_extract(f.detail, '$.offset') as record_offset
+from findings as f cross join segments as s using (file_id)
+where f.code = 'record_changed'
+union
+select s.topic, s.partition, r.record_offset
+from findings as f
+cross join segments as s using (file_id)
+cross join _record_runs as u on u.file_id = f.file_id and u.last_position >= f.position
+cross join _record_rows as r
+    on r.file_id = f.file_id and r.position between max(u.first_position, f.position) and u.last_position
+where f.code = 'record_changed' and json_extract(f.detail, '$.repeated') and u.checksum = 2;
+
+insert into damage (topic, partition, kind, first_offset, last_offset, records)
+select topic, partition, 'corrupt', min(record_offset), max(record_offset), count(*)
+from (
+    select *, record_offset - row_number() over (partition by topic, partition order by record_offset) as run
+    from corrupt_offsets as c
+    where typeof(record_offset) = 'integer' and not exists (
+        select 1 from damage as d
+        where (d.topic, d.partition) = (c.topic, c.partition)
+          and c.record_offset between d.first_offset and d.last_offset
+    )
+)
+group by topic, partition, run;
+drop table corrupt_offsets;
+
+update partitions as p set damaged_offsets = damaged_offsets + c.records
+from (select topic, partition, sum(records) as records from damage where kind = 'corrupt' group by 1, 2) as c
+where (c.topic, c.partition) = (p.topic, p.partition) and typeof(damaged_offsets) = 'integer';
+
+-- The lag of a group now includes the records after damage. The stored causes stay.
+drop table if exists _group_totals;
+create temp table if not exists kept_causes as select 1 from offset_losses where cause is not null limit 1;

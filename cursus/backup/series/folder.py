@@ -38,14 +38,15 @@ from cursus.formats.recovery.series_names import (
 from cursus.formats.recovery.series_names import STATE_NAME as STATE_NAME
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
+from cursus.host.private_files import PRIVATE_FILE
 from cursus.replay.offset_gaps import OffsetGap
 from cursus.storage.disk.durable import Durable, discard
 from cursus.storage.errors import reason
 
 SETTINGS_NAME: Final = "broker-settings.yaml"
 _MAX_STATE_BYTES: Final = 1 << 26
-#: The files have no secret, and the broker must read the record even if root owns the folder.
-_FILE_MODE: Final = 0o644
+#: The record says nothing about the data, and the broker must read it even if root owns the folder.
+_RECORD_MODE: Final = 0o644
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -211,7 +212,8 @@ class SeriesFolder:
         temporary = str(self.path / layout.temporary_file_name(name))
         discard(self._disk, temporary)
         with self._disk.create(temporary) as file:
-            self._attributes.set_mode(temporary, _FILE_MODE)
+            mode = _RECORD_MODE if name == RECORD_NAME else PRIVATE_FILE
+            self._attributes.set_mode(temporary, mode)
             self._attributes.set_owner(temporary)
             file.append(content)
             file.fsync()

@@ -20,12 +20,13 @@ removes the quotes from a pasted topic name. A ``datetime`` that is compared wit
 time zone; SQLite's functions assume UTC without one.
 
 The engine refuses the same statements as ``inspect-db query``, with a :class:`QueryError`. The
-notes of that command, such as the one on corrupt records, are warnings here.
+notes of that command, such as the one on corrupt records, become a :class:`NoteWarning`.
 
 Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 """
 
 import os
+import sqlite3
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -58,6 +59,10 @@ _NO_ZONE: Final = (
     "a time without a zone is compared with an expression whose form of times is unknown. To "
     "compare it with stored times, give it a zone; otherwise, pass the text that you want compared."
 )
+
+
+class NoteWarning(UserWarning):
+    """Says why a result may be incomplete or wrong. The command prints the same text as a note."""
 
 
 class AnyValue(TypeDecorator[Any]):
@@ -161,6 +166,19 @@ with empty_database() as _empty:
     metadata, tables = _reflect_tables(_empty)
 
 
+class _Connection(sqlite3.Connection):
+    """A connection whose notes are remembered, because a program may repeat a statement often."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._identity = object()
+
+    @property
+    def file_signature(self) -> tuple[object, int]:
+        """Changes when another program writes to the open file."""
+        return self._identity, self.execute("pragma data_version").fetchone()[0]
+
+
 def engine(path: str | os.PathLike[str]) -> sa.Engine:
     """A read-only SQLAlchemy engine for a database.
 
@@ -170,7 +188,8 @@ def engine(path: str | os.PathLike[str]) -> sa.Engine:
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
     file = read_only_uri(readable.get_path()).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}
-    database_engine = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
+    url = sa.URL.create("sqlite", database=file, query=options)
+    database_engine = sa.create_engine(url, connect_args={"factory": _Connection})
     # SQLAlchemy would write these values in forms of its own, before we see them.
     overrides = {
         sa.DateTime: _without_bind_conversion(sqlite.DATETIME),
@@ -268,7 +287,7 @@ def _warn_of_notes(connection: sa.Connection, cursor: Any, *_: object) -> None:
         with closing(database.execute(prepared.adapted.sql, prepared.values)) as rows:
             shows_nothing = checks.shows_nothing(rows)
     for note in prepared.find_notes(database, shows_nothing=shows_nothing):
-        warnings.warn(note, skip_file_prefixes=_list_library_folders())
+        warnings.warn(note, NoteWarning, skip_file_prefixes=_list_library_folders())
 
 
 def _list_library_folders() -> tuple[str, ...]:

@@ -5,6 +5,7 @@ The modules that adapt parameters and write notes use this instead of a full par
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -79,7 +80,12 @@ def remove_comments(sql: str) -> str:
 
 def words_of(sql: str) -> list[str]:
     """The tokens of a statement in lower case, without comments and the quotes of identifiers."""
-    return [match[0].lower().strip('"`[]') for match in tokens_of(sql)]
+    return list(_split_into_words(sql))
+
+
+@lru_cache(maxsize=32)  # some thirty checks look at each statement
+def _split_into_words(sql: str) -> tuple[str, ...]:
+    return tuple(match[0].lower().strip('"`[]') for match in tokens_of(sql))
 
 
 def literals_of(sql: str) -> list[str]:

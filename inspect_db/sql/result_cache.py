@@ -1,8 +1,8 @@
 """Remember what a function has read from a database, so that each page need not read it again.
 
 Finding the groups that are stuck, or those with compacted commits, takes much longer than reading a
-page of a large table. Only the server's connections have the ``file_signature`` that shows whether
-a file has changed, so nothing is remembered for the others.
+page of a large table. Only the connections of the server and of SQLAlchemy have the
+``file_signature`` that shows whether a file has changed, so nothing is remembered for the others.
 """
 
 from collections.abc import Callable

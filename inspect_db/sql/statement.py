@@ -15,7 +15,6 @@ from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql import checks, digests, double_quotes, functions, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.notes import causes, payloads
-from inspect_db.sql.notes.table_limits import fold_unrelated_notes
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope, list_compared_names, read_statement_scope
 from inspect_db.sql.user_tables import find_user_columns
@@ -50,9 +49,15 @@ class PreparedStatement:
 
     def find_notes(self, connection: SqlConnection, *, shows_nothing: bool) -> tuple[str, ...]:
         """All notes, for a front end without permissions."""
-        finders = self.list_note_finders(shows_nothing=shows_nothing)
-        found = [note for find in finders for note in find(connection)]
-        return tuple(dict.fromkeys(fold_unrelated_notes([*self.adapted.notes, *found])))
+        scope = read_statement_scope(self.written, self.values)
+        notes = (
+            *self.adapted.notes,
+            *(self.find_unknown_names(connection) if shows_nothing else ()),
+            *run_cached(
+                causes.notes_on_statement, connection, self.written, scope, is_permitted=True
+            ),
+        )
+        return tuple(dict.fromkeys(notes))
 
 
 def _run_check(
@@ -96,7 +101,7 @@ def prepare_statement(
         user_columns=find_user_columns(connection, sql),
     )
     adapted = stored_payloads.require_whole_payloads(
-        connection, adapted, may_read_files=may_read_files, only_lists_columns=is_generated
+        connection, adapted, may_read_files=may_read_files, is_generated=is_generated
     )
     notes = dict.fromkeys((*adapted.notes, *payloads.notes_on_escapes(sql, values)))
     return PreparedStatement(sql, replace(adapted, notes=tuple(notes)), values)

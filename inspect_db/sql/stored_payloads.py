@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
-from inspect_db.schema import SqlConnection, hidden_tables, quote_name, schema_objects
+from inspect_db.schema import RECORD_VIEWS, SqlConnection, hidden_tables, quote_name, schema_objects
 from inspect_db.sql import functions
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.lexer import (
@@ -102,17 +102,19 @@ def require_whole_payloads(
     statement: AdaptedStatement,
     *,
     may_read_files: bool,
-    only_lists_columns: bool,
+    is_generated: bool,
 ) -> AdaptedStatement:
     """Rewrite a statement that names ``payload``, itself or in a view of the user.
 
-    With ``only_lists_columns``, what precedes the first ``from`` counts as ``select *``.
+    If it ``is_generated`` for a table's page, what precedes the first ``from`` counts as ``*``.
     """
     words = words_of(statement.sql)
     if words[:1] not in (["select"], ["with"], ["values"], ["explain"]):
         return statement
-    rewriter = _Rewriter(connection, may_read_files and functions.reader_of(connection) is not None)
-    skipped = words.index("from") if only_lists_columns and "from" in words else 0
+    reads_files = may_read_files and functions.reader_of(connection) is not None
+    # The visitor of a table's page needs no permission for other tables.
+    rewriter = _Rewriter(connection, reads_files, may_read_build=not is_generated)
+    skipped = words.index("from") if is_generated and "from" in words else 0
     changes = rewriter.list_changes(statement.sql, rewriter.names_payload(words[skipped:]))
     # SQLite names a column after its expression, which can have a subquery.
     originals = {new: statement.sql[place] for place, new in changes.items()}
@@ -132,6 +134,7 @@ class _Rewriter:
 
     connection: SqlConnection
     reads_files: bool
+    may_read_build: bool
     home: str | None = None
     open_views: tuple[str, ...] = ()
 
@@ -188,6 +191,8 @@ class _Rewriter:
         if source.name in _READ_FROM_FILES:
             if not (is_named and self._is_ours(schema := schema or "main")):
                 return None
+            if self.may_read_build and _has_whole_payloads(self.connection, schema, source.name):
+                return None
             reads_files = self.reads_files and schema == "main"
             return _select_whole_payloads(schema, source.name, reads_files=reads_files)
         if source.name in schema_objects() or source.name in hidden_tables():
@@ -227,6 +232,19 @@ def _list_stored_sources(words: Sequence[str]) -> Iterator[Source]:
         is_call = words[source.last + 1 : source.last + 2] == ["("]
         if not is_call and (source.schema or source.name not in defined):
             yield source
+
+
+def _has_whole_payloads(connection: SqlConnection, schema: str, table: str) -> bool:
+    """Is it cheap to see that no payload is cut?
+
+    Then the column stays as it is, so that SQLite can build an index for a join on it.
+    """
+    name = quote_name(schema)
+    sql = (
+        f"select 1 from {name}.build as b, {name}.segments as s "
+        "where not coalesce(s.largest_record <= b.payload_bytes, false) limit 1"
+    )
+    return table in RECORD_VIEWS and not connection.execute(sql).fetchall()
 
 
 def _find_uses_with_schema(words: Sequence[str], source: Source) -> list[int]:

@@ -21,29 +21,9 @@ _SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "ca
 
 
 class UserColumn(NamedTuple):
-    """A column of a user's table. Both names are quoted for SQL."""
+    """A column of a user's table."""
 
-    table: str
-    name: str
     is_text: bool
-
-    def has_times(self, connection: SqlConnection) -> bool:
-        """Does one of the first values begin with a date, or look like seconds since 1970?"""
-        sample = f"select {self.name} as it from {self.table} limit 1000"
-        sql = f"select 1 from ({sample}) where it glob '????-??-??*' or +it between 1e9 and 4e9"
-        return bool(connection.execute(sql).fetchall())
-
-    def notes_on_times(self, connection: SqlConnection) -> Iterator[str]:
-        """Yield a note if one of the first values does not sort like our times. A date does."""
-        sample = f"select {self.name} as it from {self.table} limit 1000"
-        other = "it not glob '????-??-??' and it not glob '????-??-??T??:??:??.?????????Z'"
-        sql = f"select typeof(it) = 'text' from ({sample}) where it <> '' and {other} limit 1"
-        for (is_text,) in connection.execute(sql).fetchall():
-            arguments = "COLUMN" if is_text else "COLUMN, 'auto'"
-            yield (
-                f"your column {self.name} has times in another form than ours, so the comparison "
-                f"can be wrong. Compare `strftime('%Y-%m-%dT%H:%M:%f000000Z', {arguments})`."
-            )
 
 
 def list_schemas(connection: SqlConnection) -> list[str]:
@@ -89,9 +69,8 @@ def find_our_view(
                 "where type in ('table', 'view') and name = ? collate nocase",
                 (name,),
             ).fetchall():
-                return (
-                    (owner, sql) if kind == "view" and not is_foreign(connection, owner) else None
-                )
+                is_ours = kind == "view" and not is_foreign(connection, owner)
+                return (owner, sql) if is_ours else None
     return None
 
 
@@ -170,11 +149,8 @@ def _describe_table(
         ).fetchall():
             is_added = is_stored and table not in schema_objects() and table[0] != "_"
             is_users = (is_added and owner != "main") or is_foreign(connection, owner)
-            source = f'"{owner}".{quote_name(table)}'
             return {
-                name: UserColumn(
-                    source, quote_name(name), bool(re.search("(?i)char|clob|text", declared))
-                )
+                name: UserColumn(bool(re.search("(?i)char|clob|text", declared)))
                 if is_users
                 else None
                 for name, declared in read_columns(connection, schema, table).items()

@@ -53,6 +53,7 @@ def test_a_time_selects_the_same_events_in_every_form(connection, name):
         exact.astimezone(timezone(timedelta(hours=2))),
     ):
         with warnings.catch_warnings(action="error"):
+            warnings.filterwarnings("ignore", ".*no longer on disk")
             assert connection.scalar(count.where(CONDITIONS[name](value))) == expected, value
 
 

@@ -105,7 +105,9 @@ def test_the_models_compare_times_as_times(value, stored, compare):
         compare(sa.func.coalesce(EVENTS.c.at, None), value),
         sa.text(f"at {sign} :end").bindparams(end=value),
     ):
-        assert by_models(str(path), count.where(condition)) == ([(expected,)], ())
+        rows, notes = by_models(str(path), count.where(condition))
+        assert rows == [(expected,)]
+        assert all("no longer on disk" in note for note in notes)
 
 
 def test_a_time_without_a_zone_is_refused_by_the_models_too(shop):

@@ -114,7 +114,7 @@ def pandas(size, sql, read=pd.read_sql):
         return Outcome(str(error))
     finally:
         engine.dispose()
-    warned = [it for it in warned if it.category is UserWarning]
+    warned = [it for it in warned if it.category is models.NoteWarning]
     assert {it.filename for it in warned} <= {__file__}
     return Outcome(str(frame.iloc[0, 0]), tuple(str(it.message) for it in warned))
 
@@ -202,6 +202,15 @@ def test_pandas_gets_the_note_on_an_unknown_name_only_without_rows():
     assert pandas(0, "select count(*) from topics where topic in ('pai', 'pay')") == Outcome("1")
 
 
+def test_a_repeated_statement_warns_each_time():
+    engine = models.engine(database(0))
+    with engine.connect() as connection:
+        for _ in range(2):
+            with pytest.warns(models.NoteWarning, match="records are corrupt"):
+                connection.exec_driver_sql("select count(*) from records").all()
+    engine.dispose()
+
+
 def test_a_list_of_all_columns_is_like_a_star():
     records = models.tables["records"]
     whole = sa.select(records).where(records.c.topic == "pay")
@@ -232,6 +241,13 @@ def test_a_user_who_may_not_read_the_files_gets_the_stored_payloads():
     closed = Site({"a": database(100)}, metadata={"databases": {"a": entry}})
     assert len(closed.json("/a/records.json?topic=pay&payload__contains=42")["rows"]) == 3
     assert closed.get("/a/records.json?topic=docs&payload__contains=needle").status_code == 400
+
+
+@pytest.mark.slow
+def test_a_query_in_the_metadata_of_datasette_is_no_table_page():
+    entry = {"queries": {"mine": f"select count(payload) {PAY}"}}
+    own = Site({"a": database(0)}, metadata={"databases": {"a": entry}})
+    assert "lacks the content of a payload" in own.get("/a/mine.json").json()["error"]
 
 
 def test_attached_files_follow_the_same_rules(tmp_path):

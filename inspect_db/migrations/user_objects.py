@@ -25,6 +25,7 @@ from inspect_db.migrations.names import (
 )
 from inspect_db.schema import quote_name
 from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.sql.digests import read_as_blobs
 
 
 class UserObjects:
@@ -38,7 +39,10 @@ class UserObjects:
         additions = find_user_additions(copy)
         #: The user's columns in each of our tables.
         self.columns = additions.columns
-        self._objects = additions.objects
+        self._objects = [
+            it._replace(sql=read_as_blobs(it.sql)) if it.kind == "view" else it
+            for it in additions.objects
+        ]
         self._earlier_errors = {
             it.name: self._find_error(it.name) for it in self._objects if it.kind == "view"
         }

@@ -32,6 +32,7 @@ INSPECTOR = (
     "inspect_db.opened.Database",
     "inspect_db.opened.Answer",
     "inspect_db.models.engine",
+    "inspect_db.models.NoteWarning",
     "inspect_db.failure.Failure",
 )
 _WIDTH = 88

@@ -102,7 +102,8 @@ def test_our_names_mean_nothing_in_a_foreign_file(name, table, tmp_path):
             sql = f"select * from {table_sql} as x where {condition}"
             answer = database.sql(sql, at="2026-09-08 07:00:00", v="1.10")
             assert ([row[0] for row in answer.rows], answer.notes) == ([5], ()), condition
-        assert "mean version" in database.sql(f'select "verson" from {table_sql}').notes[0]
+        with pytest.raises(Failure, match="did you mean version"):
+            database.sql(f'select "verson" from {table_sql}')
 
 
 def test_a_foreign_view_cannot_read_the_log_directory(tmp_path):

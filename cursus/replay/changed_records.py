@@ -17,6 +17,7 @@ import numpy as np
 from cursus.catalogue.findings import Finding, finding
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile, Slots, States
 from cursus.formats.segment.text_column import UInt64s
+from cursus.replay.copied_folders import MISMATCH, find_origin
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.losses import RECORD_CHANGED as RECORD_CHANGED
@@ -144,7 +145,9 @@ class ChangedRecords:
 
     def list_frames(self, scan: SegmentScan) -> list[ChangedFrame]:
         """Omit records with a wrong offset or partition, which were compared with another slot."""
-        reported = {item.position for item in scan.findings}
+        # In a copy of a topic's directory, all records name that topic, but have the right slots.
+        harmless = MISMATCH if self._frames and find_origin(scan) else None
+        reported = {item.position for item in scan.findings if item.code != harmless}
         return [frame for frame in self._frames if frame.position not in reported]
 
     def list_findings(self, scan: SegmentScan) -> tuple[Finding, ...]:

@@ -26,7 +26,7 @@ def merge_findings(findings: Sequence[Finding], scans: Iterable[SegmentScan]) ->
     A segment is copied if all its records belong to one other topic. Any other mismatch can be
     damage, and so keeps its finding and its position.
     """
-    copied = {scan.segment.path: (scan, origin) for scan in scans if (origin := _find_origin(scan))}
+    copied = {scan.segment.path: (scan, origin) for scan in scans if (origin := find_origin(scan))}
     if not copied:
         return list(findings)
     unreported: dict[tuple[str, str], list[SegmentScan]] = {}
@@ -52,7 +52,7 @@ def count_records(detail: Mapping[str, object]) -> int:
     return cast("int", detail.get("records", detail.get("repeated", 1)))
 
 
-def _find_origin(scan: SegmentScan) -> str | None:
+def find_origin(scan: SegmentScan) -> str | None:
     """The topic from which a whole segment was copied, or ``None``."""
     details = [item.detail for item in scan.findings if item.code == MISMATCH]
     origins = {

@@ -69,6 +69,10 @@ class Orphan:
     caveat: str | None
     #: The first few ranges of offsets that the live log lacks.
     unshared_ranges: tuple[OffsetRange, ...]
+    #: The records that fail their checksums, and that the live log does not have in this form.
+    #: They are not among ``records``, and their ``changed_bytes`` are a part of ``unread_bytes``.
+    changed_records: int
+    changed_bytes: int
 
     @property
     def unshared_records(self) -> int:
@@ -108,7 +112,9 @@ class Orphan:
     @property
     def reason(self) -> str:
         """The sentences that explain ``deletion_advice``."""
-        records = format_quantity(self.records, "record")
+        records = format_quantity(
+            self.records, "other record" if self.changed_records else "record"
+        )
         if self.unshared_records:
             verb = "exists" if self.unshared_records == 1 else "exist"
             part = (
@@ -120,9 +126,8 @@ class Orphan:
         elif self.records:
             sentences = [f'The live log of "{self.topic}" has its {records} too.']
         else:
-            sentences = [
-                "It has no readable records." if self.unread_bytes else "It has no records."
-            ]
+            kind = "intact " if self.changed_records else "readable " if self.unread_bytes else ""
+            sentences = [f"It has no {kind}records."]
         if self.records and self.caveat:
             sentences.append(self.caveat)
         if self.markers and not self.unshared_records:
@@ -130,8 +135,11 @@ class Orphan:
                 f"It has {format_quantity(self.markers, 'transaction marker')} "
                 "that no live log has."
             )
-        if self.unread_bytes:
-            unread_bytes = format_quantity(self.unread_bytes, "byte")
+        if self.changed_records:
+            changed = format_quantity(self.changed_records, "corrupt record")
+            sentences.insert(0, f"It has {changed}, which the table findings names.")
+        if self.unread_bytes > self.changed_bytes:
+            unread_bytes = format_quantity(self.unread_bytes - self.changed_bytes, "byte")
             sentences.append(f"Its logs have {unread_bytes} that cannot be read or compared.")
         if self.other_files:
             files = format_quantity(self.other_files, "other file")
@@ -167,6 +175,7 @@ def compare_orphan(
         return is_served and _has_same_bytes(evidence, orphan_view.evidence, path, start, length)
 
     records = markers = unread_bytes = 0
+    changed_lengths: list[int] = []
     unshared = {}
     scanned_paths = set()
     offset_ranges: list[OffsetRange] = []
@@ -204,10 +213,12 @@ def compare_orphan(
             for first, last in islice(_list_unshared_ranges(unmatched, shared_offsets), free_slots):
                 offset_ranges.append((partition, first, last))
         # Holes are byte ranges without a readable record, so only their bytes can be compared.
-        holes = ((it.ref.path, hole) for it in log.own_segments for hole in it.list_holes())
-        unread_bytes += sum(
-            it.length for path, it in holes if not is_in_live_log(path, it.position, it.length)
-        )
+        for segment in log.own_segments:
+            changed = {it.extent.position for frames in segment.changed.values() for it in frames}
+            for hole in segment.list_holes():
+                if not is_in_live_log(segment.ref.path, hole.position, hole.length):
+                    unread_bytes += hole.length
+                    changed_lengths += [hole.length] * (hole.position in changed)
     other_files = sum(
         not is_in_live_log(it.path, 0, it.size)
         for it in _list_irreplaceable_files(orphan_view.evidence, topic)
@@ -227,6 +238,8 @@ def compare_orphan(
         other_files=other_files,
         caveat=caveat,
         unshared_ranges=tuple(offset_ranges),
+        changed_records=len(changed_lengths),
+        changed_bytes=sum(changed_lengths),
     )
 
 

@@ -8,8 +8,8 @@ are no longer on disk". Such a note comes about in four steps:
    ``query_checks.CHECKS`` for a named query, and ``causes.STATEMENT_CHECKS`` for a user's SQL.
 2. Each check looks for one cause. It first decides whether that cause can affect the query: by the
    query's name, or by the tables that its SQL reads.
-3. It then asks the database whether the cause is present. It keeps to the topic or group that the
-   user has asked about (:mod:`inspect_db.sql.scope`), so that no note is about something else.
+3. It then asks the database whether the cause is present. It keeps to the topics, groups and times
+   that were asked about (:mod:`inspect_db.sql.scope`), so that no note is about something else.
 4. It returns its sentences, or usually none. The command prints them on stderr, a Python program
    finds them in ``Answer.notes``, and a page shows them with the rows.
 

@@ -9,15 +9,14 @@ For a built-in query, the front ends call :func:`notes_on_query`, and ``query_ch
 functions for particular queries. For a user's SQL, the front ends call :func:`notes_on_statement`.
 It does not parse the SQL, but looks for tables and columns among its
 lower-case tokens (``words``). ``table_limits`` and ``gaps`` know what each table can lack, and the
-``scope`` says which topic or group was asked about.
+``scope`` says which topics, groups and times were asked about in each table.
 
 A database that was built from only a part of a log directory lacks some tables. So several checks
 first ask ``coverage_of``, which lists the available ones, or returns ``None`` if all are.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -31,12 +30,14 @@ from inspect_db.sql.catalogue import NamedQuery
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, words_of
 from inspect_db.sql.notes import payloads
 from inspect_db.sql.notes.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
-from inspect_db.sql.scope import EVERYTHING, Scope
+from inspect_db.sql.scope import EVERYTHING, Scope, StatementScope, read_statement_scope
 from inspect_db.sql.user_tables import is_foreign
 from inspect_db.values import SqlValue, from_name
 lazy from inspect_db.sql.notes import gaps, record_times
 
-StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
+StatementCheck = Callable[[SqlConnection, str, StatementScope], tuple[str, ...]]
+#: For each schema, the tables that are read, each with what is asked of it. A table can repeat.
+type Reads = Mapping[str, Sequence[tuple[str, Scope]]]
 
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
@@ -180,7 +181,9 @@ def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> 
     return (IncompleteNote(note),)
 
 
-def notes_on_statement(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+def notes_on_statement(
+    connection: SqlConnection, sql: str, scope: StatementScope
+) -> tuple[str, ...]:
     """The notes on the result of any statement."""
     notes = [note for check in STATEMENT_CHECKS for note in check(connection, sql, scope)]
     return tuple(fold_unrelated_notes(notes))
@@ -195,8 +198,8 @@ def notes_on_table(connection: SqlConnection, table: str, scope: Scope) -> tuple
     )
 
 
-def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
-    """The documented tables and views that a statement reads, by schema.
+def _find_reads(connection: SqlConnection, sql: str, scope: StatementScope) -> Reads:
+    """The documented tables and views that a statement reads.
 
     A view that the user has added stands for the tables that it reads.
     """
@@ -204,18 +207,21 @@ def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozense
     documented = schema_objects().keys()
     by_schema = {}
     for schema in ("main", *sorted({*map(str.lower, _attached_schemas(connection))} & {*words})):
+        reads = [(table, asked) for owner, table, asked in scope.reads if owner == schema]
         names = {name for owner, name in sources_of(words) if owner == schema}
         if pending := names - documented:
             views = _read_views(connection, schema)
             while pending:
-                inner = {name for _, name in sources_of(words_of(views.get(pending.pop(), "")))}
+                view = views.get(pending.pop(), "")
+                reads += [read[1:] for read in read_statement_scope(view, {}).reads]
+                inner = {name for _, name in sources_of(words_of(view))}
                 pending |= inner - names - documented
                 names |= inner
         # Wherever the column ``unread`` stands, it depends on the logs as it does in this view.
-        if names & _WITH_UNREAD and (has_star(words) or {"unread", "lag"} & {*words}):
-            names.add("group_partitions")
-        if tables := names & documented:
-            by_schema[schema] = frozenset(tables)
+        if has_star(words) or {"unread", "lag"} & {*words}:
+            reads += [("group_partitions", it) for table, it in reads if table in _WITH_UNREAD]
+        if reads:
+            by_schema[schema] = list(dict.fromkeys(reads))
     return by_schema
 
 
@@ -224,41 +230,37 @@ def _read_views(connection: SqlConnection, schema: str) -> dict[str, str]:
     return dict(connection.execute(sql).fetchall())
 
 
-def _notes_on_limit(
-    limit: Limit, connection: SqlConnection, sql: str, scope: Scope
+def _notes_on_limits(
+    limits: Sequence[Limit], connection: SqlConnection, sql: str, scope: StatementScope
 ) -> tuple[str, ...]:
-    """The notes on a statement that reads a table with this limit."""
+    """The notes on a statement that reads a table with one of these limits, which share a text."""
     if (
-        limit.columns
+        (columns := limits[0].columns)
         and not has_star(words := words_of(sql))
-        and {*words}.isdisjoint(limit.columns)
+        and {*words}.isdisjoint(columns)
     ):
         return ()
-    wider = [other for other in LIMITS[: LIMITS.index(limit)] if other.text == limit.text]
-    return tuple(
-        note
-        for schema, tables in _find_tables_read(connection, sql).items()
-        if not tables.isdisjoint(limit.tables)
-        and all(tables.isdisjoint(other.tables) for other in wider)
-        and (note := limit.describe(connection, scope, schema))
-    )
+    notes = []
+    for schema, reads in _find_reads(connection, sql, scope).items():
+        asked = [(limit, it) for limit in limits for table, it in reads if table in limit.tables]
+        if asked := list(dict.fromkeys(asked)):
+            notes.append(limits[0].describe_all(connection, asked, schema, scope.quoted))
+    return tuple(filter(None, notes))
 
 
-def _notes_on_times(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+def _notes_on_times(connection: SqlConnection, sql: str, scope: StatementScope) -> tuple[str, ...]:
     words = words_of(sql)
     return tuple(
         note
-        for schema, tables in _find_tables_read(connection, sql).items()
-        for note in record_times.notes_on_columns(connection, words, tables, scope.topic, schema)
+        for schema, reads in _find_reads(connection, sql, scope).items()
+        for note in record_times.notes_on_columns(connection, words, reads, schema)
     )
 
 
-def _notes_on_damaged_tables(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
-    # A group leads to its topic, but a table that is joined to the group can have any topic.
-    tables = (schema_objects()[name] for _, name in tables_of(words_of(sql)))
-    if any("group_name" not in table.columns for table in tables):
-        scope = replace(scope, group=None)
-    return notes_on_damage(connection, _find_tables_read(connection, sql), scope)
+def _notes_on_damaged_tables(
+    connection: SqlConnection, sql: str, scope: StatementScope
+) -> tuple[str, ...]:
+    return _notes_on_gaps(connection, _find_reads(connection, sql, scope))
 
 
 def notes_on_damage(
@@ -268,19 +270,28 @@ def notes_on_damage(
     *,
     only_unreadable: bool = False,
 ) -> tuple[str, ...]:
-    """The notes on data that a statement would have read, but that is lost or unreadable.
+    """The notes on data that a query or a page would have read, but that is lost or unreadable."""
+    reads = {schema: [(it, scope) for it in tables] for schema, tables in tables_by_schema.items()}
+    return _notes_on_gaps(connection, reads, only_unreadable=only_unreadable)
 
-    Corrupt records get a note of their own, because their rows are there.
-    """
+
+def _notes_on_gaps(
+    connection: SqlConnection, reads_by_schema: Reads, *, only_unreadable: bool = False
+) -> tuple[str, ...]:
+    """Corrupt records get a note of their own, because their rows are there."""
     messages = []
-    for schema, tables in tables_by_schema.items():
+    for schema, reads in reads_by_schema.items():
         all_gaps = gaps.find_gaps(connection, schema)
-        has_topics = any(gap.topic not in {None, INTERNAL_TOPIC} for gap in all_gaps)
-        topic = _find_only_topic(connection, schema, scope, by_group=has_topics)
+        damaged = {gap.topic for gap in all_gaps if gap.topic is not None}
+        topics = {
+            scope: _select_topics(connection, schema, scope, damaged)
+            for scope in {scope for _, scope in reads}
+        }
         relevant_gaps = [
             gap
             for gap in all_gaps
-            if gap.affects(tables, topic) and (gap.is_unreadable or not only_unreadable)
+            if any(gap.affects(table, topics[scope]) for table, scope in reads)
+            and (gap.is_unreadable or not only_unreadable)
         ]
         prefix = "" if schema == "main" else f"{schema}: "
         if losses := [gap for gap in relevant_gaps if not gap.is_changed]:
@@ -300,26 +311,26 @@ def notes_on_damage(
     return tuple(messages)
 
 
-def _find_only_topic(
-    connection: SqlConnection, schema: str, scope: Scope, *, by_group: bool
-) -> str | None:
-    """Return the topic that was asked about, or ``by_group`` the only one that the group read."""
-    if isinstance(scope.topic, str | bytes):
-        return from_name(scope.topic)
-    if not by_group or scope.group is None or scope.transaction is not None:
-        return None
+def _select_topics(
+    connection: SqlConnection, schema: str, scope: Scope, topics: set[str]
+) -> set[str]:
+    """Return those of ``topics`` that were asked about, by name or through the groups."""
+    topics = set(scope.select_names("topic", topics))
+    is_by_group = scope.is_limited("group") and not scope.is_limited("transaction")
+    if not is_by_group or scope.topic is not None or not topics - {INTERNAL_TOPIC}:
+        return topics
     if coverage_of(connection, schema):
-        return None
-    sql = (
-        f"select distinct topic from \"{schema}\".group_lives where group_name = ? and topic <> ''"
-    )
-    match connection.execute(sql, (scope.group,)).fetchall():
-        case [row] if isinstance(row[0], str) and {"*", "?"}.isdisjoint(row[0]):
-            return row[0]
-    return None
+        return topics
+    sql = f"select distinct group_name, topic from \"{schema}\".group_lives where topic <> ''"
+    sql += " and group_name = :group" * (scope.group is not None)
+    lives = [tuple(map(from_name, row)) for row in connection.execute(sql, {"group": scope.group})]
+    groups = set(scope.select_names("group", {group for group, _ in lives}))
+    read = {topic for group, topic in lives if group in groups}
+    # A group with a pattern can read any topic, and so can one that is unknown.
+    return topics & read if read and {"*", "?"}.isdisjoint("".join(read)) else topics
 
 
-def _notes_on_build(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+def _notes_on_build(connection: SqlConnection, sql: str, scope: StatementScope) -> tuple[str, ...]:
     """The notes on a statement that reads what the build left out, or never had."""
     words = words_of(sql)
     attached = _attached_schemas(connection)
@@ -331,13 +342,16 @@ def _notes_on_build(connection: SqlConnection, sql: str, scope: Scope) -> tuple[
     )
 
 
-def _notes_on_omissions(connection: SqlConnection, words: list[str], scope: Scope) -> Iterator[str]:
+def _notes_on_omissions(
+    connection: SqlConnection, words: list[str], scope: StatementScope
+) -> Iterator[str]:
     """Yield a note if the build left rows or values out of the tables that a statement reads."""
     tables = {table for schema, table in tables_of(words) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
         yield from notes_on_unread_folders(connection)
     if "offset_losses" in tables:
-        yield from notes_on_older_losses(connection, scope.group)
+        groups = {it.group for _, table, it in scope.reads if table == "offset_losses"}
+        yield from notes_on_older_losses(connection, groups.pop() if len(groups) == 1 else None)
     reads_settings = "topics" in tables and (has_star(words) or _NEWER_SETTINGS & {*words})
     if (
         reads_settings
@@ -370,5 +384,8 @@ STATEMENT_CHECKS: Final[tuple[StatementCheck, ...]] = (
     _notes_on_build,
     _notes_on_damaged_tables,
     _notes_on_times,
-    *(partial(_notes_on_limit, limit) for limit in LIMITS if limit.tables),
+    *(
+        partial(_notes_on_limits, [limit for limit in LIMITS if limit.text == text])
+        for text in dict.fromkeys(limit.text for limit in LIMITS if limit.tables)
+    ),
 )

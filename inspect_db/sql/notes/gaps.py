@@ -14,7 +14,7 @@ start). ``schema`` selects one of several attached databases.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -110,13 +110,14 @@ class Gap:
             return "records"
         return "transactions" if self.tables == _JOURNAL_TABLES else "data"
 
-    def affects(self, tables: Tables, topic: str | None) -> bool:
-        """Return whether a query that reads ``tables`` may miss data because of this gap.
+    def affects(self, table: str, topics: Container[str]) -> bool:
+        """Return whether a query that reads ``table`` may miss data because of this gap.
 
-        ``topic`` is the only topic that the query asks about, or ``None``. For example, a torn
-        record in ``orders`` affects ``records`` for ``orders``. It does not affect ``records`` for
+        ``topics`` has the topics that the query asks about. For example, a torn record in
+        ``orders`` affects ``records`` for ``orders``. It does not affect ``records`` for
         ``payments``, or ``segments``, which correctly describes the torn file.
         """
+        tables = frozenset([table])
         affected = (tables & self.tables) - _ASSESSMENT
         if self.topic is None:
             return bool(affected)
@@ -129,7 +130,7 @@ class Gap:
             affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
         else:
             affected -= _OF_APPLICATIONS
-        if topic not in {None, self.topic}:
+        if self.topic not in topics:
             # A gap in another topic matters only if that topic has the commits of groups.
             affected &= _group_tables_of(self.topic)
         return bool(affected)
@@ -147,7 +148,8 @@ def find_gaps(connection: SqlConnection, schema: str = "main") -> list[Gap]:
 
 def _read_findings(connection: SqlConnection, schema: str) -> list[Finding]:
     """The findings that can show a gap. An old store can have many thousands of others."""
-    codes = sorted({*SIGN_CODES, *_TABLES_BY_CODE, "file_unreadable", "reported_problem"})
+    others = (RECORD_CHANGED, "file_unreadable", "reported_problem")
+    codes = sorted({*SIGN_CODES, *_TABLES_BY_CODE, *others})
     cursor = connection.execute(
         f'select code, path, severity, effect, step, message, detail from "{schema}".findings '
         "where effect in ('refuses', 'data_missing') or severity = 'error' "
@@ -233,8 +235,9 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
                 if finding.step == _TRANSACTION_RECOVERY_STEP
                 else _tables_filled_from(finding.path)
             )
-        # A ``reported_problem`` comes from saved output of ``cursus-storage``.
-        elif id(finding) in loss_ids or finding.code == "reported_problem":
+        # A ``reported_problem`` comes from saved output of ``cursus-storage``. A broker ignores a
+        # changed record of an orphan, but a query reads it.
+        elif id(finding) in loss_ids or finding.code in {"reported_problem", RECORD_CHANGED}:
             tables = _tables_filled_from(finding.path)
         else:
             continue

@@ -16,14 +16,14 @@ have. ``tests/inspector/sql/test_one_rule.py`` lists every such difference with 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection, read_sql_script
 from inspect_db.schema.coverage import coverage_of, has_backup_history, missing_evidence_message
 from inspect_db.sql.catalogue import require_group_filter
-from inspect_db.sql.restores import describe_restores, list_restores
-from inspect_db.sql.scope import EVERYTHING, Scope
+from inspect_db.sql.restores import Restore, describe_restores, list_restores
+from inspect_db.sql.scope import EVERYTHING, NameField, Scope
 from inspect_db.values import SqlValue, from_name, to_sql_name
 
 
@@ -109,12 +109,15 @@ class Limit:
 
     ``sql`` selects the affected names from ``{schema}``, and optionally a remark on each.
     They replace ``{names}`` in ``text``, where ``{s}`` and ``{ies}`` are the endings of a plural.
+    A limit on the history of groups also gets its likely ``{cause}``.
     """
 
     tables: tuple[str, ...]
     queries: tuple[str, ...]
     sql: str
     text: str
+    #: What the names are.
+    field: NameField = "topic"
     #: If there are any, the limit affects only a statement that reads one of these columns.
     columns: tuple[str, ...] = ()
     omits_rows: bool = True
@@ -133,26 +136,44 @@ class Limit:
         self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
     ) -> str | None:
         """Return the note, or ``None`` if the database does not have this limit in ``scope``."""
+        return self.describe_all(connection, [(self, scope)], schema)
+
+    def describe_all(
+        self,
+        connection: SqlConnection,
+        asked: Sequence[tuple[Limit, Scope]],
+        schema: str,
+        quoted: frozenset[str] = frozenset(),
+    ) -> str | None:
+        """Return one note for limits with this text, each in its scope. ``quoted`` names lead."""
         if self.needs_backups and not has_backup_history(connection, schema):
             return None
-        rows = _select(connection, self.sql, scope, schema)
-        remarks = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
+        remarks: dict[str, str] = {}
+        ends: list[str | None] = []
+        for limit, scope in asked:
+            rows = _select(connection, limit.sql, scope, schema)
+            found = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
+            names = scope.select_names(self.field, found) if scope.tests else list(found)
+            remarks |= {name: found[name] for name in names}
+            if names and limit.end_sql:
+                rows = _select(connection, limit.end_sql, scope, schema)
+                ends += [_format_next_second(end) for (end,) in rows]
         if not remarks:
             return None
-        names = sorted(remarks, key=lambda name: name not in scope.quoted)
+        names = sorted(remarks, key=lambda name: name not in quoted)
         note = self.text.format(
             names=format_names(names, remarks),
             s="s" if names[1:] else "",
             ies="ies" if names[1:] else "y",
+            cause=_explain_missing_history(connection, schema) if self.end_sql else "",
         )
         note = note if schema == "main" else f"{schema}: {note}"
         if self.end_sql:
-            for (end,) in _select(connection, self.end_sql, scope, schema):
-                if time := _format_next_second(end):
-                    note += f" {self.end_text.format(time=time)}"
+            if ends and all(ends):
+                note += f" {self.end_text.format(time=max(map(str, ends)))}"
             return HistoryNote.of(note, advise_on_history(connection, schema))
-        is_unquoted = scope.topic is None and names[0] not in scope.quoted
-        if self.summary and is_unquoted and _has_any_topic(connection, schema, scope.quoted):
+        is_unquoted = names[0] not in quoted and not all(it.is_limited("topic") for _, it in asked)
+        if self.summary and is_unquoted and _has_any_topic(connection, schema, quoted):
             unrelated = _UnrelatedNote(note)
             unrelated.schema, unrelated.summary, unrelated.topics = schema, self.summary, names
             return unrelated
@@ -165,12 +186,20 @@ class _RestoreLimit(Limit):
 
     kinds: tuple[str, ...] = ("restore", "recovery", "rollback")
 
-    def describe(
-        self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
+    def describe_all(
+        self,
+        connection: SqlConnection,
+        asked: Sequence[tuple[Limit, Scope]],
+        schema: str,
+        quoted: frozenset[str] = frozenset(),
     ) -> str | None:
-        restores = [it for it in list_restores(connection, scope, schema) if it.kind in self.kinds]
-        # What happened at a given time is in the archive of the first restore after it.
-        note = describe_restores(restores if scope.until is None else restores[::-1])
+        restores: list[Restore] = []
+        for limit, scope in asked:
+            kinds = cast("_RestoreLimit", limit).kinds
+            found = [it for it in list_restores(connection, scope, schema) if it.kind in kinds]
+            # What happened at a given time is in the archive of the first restore after it.
+            restores += found if scope.until is None else found[::-1]
+        note = describe_restores(list(dict.fromkeys(restores)))
         prefix = "" if schema == "main" else f"{schema}: "
         return note and IncompleteNote(prefix + note, misleads=True)
 
@@ -182,13 +211,18 @@ def _read_sql(name: str) -> str:
 def _select(connection: SqlConnection, sql: str, scope: Scope, schema: str) -> list[Any]:
     """Return the rows that the SQL of a limit selects in ``scope``."""
     sql = sql if scope.group is None else require_group_filter(sql)
-    values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
+    values = {key: value for key, value in asdict(scope).items() if key != "tests"}
     try:
         return list(connection.execute(sql.format(schema=schema), values))
     except Exception as error:  # sqlite3 and apsw have no common error class
         if missing_evidence_message(error) is None:
             raise
         return []  # every result from partial evidence has a note of its own
+
+
+def _explain_missing_history(connection: SqlConnection, schema: str) -> str:
+    rows = _select(connection, _read_sql("cause_of_missing_history"), EVERYTHING, schema)
+    return str(rows[0][0]) if rows else "usually because compaction has removed them"
 
 
 def _format_next_second(stored_time: SqlValue) -> str | None:
@@ -212,8 +246,8 @@ MISSING_COMMITS: Final = Limit(
     ),
     queries=("forward_steps", "group_lives", "offset_history", "offsets_at", "timeline"),
     sql=_read_sql("missing_commits"),
-    text="earlier revisions of group{s} {names} are no longer on disk, usually because "
-    "compaction has removed them.",
+    field="group",
+    text="earlier revisions of group{s} {names} are no longer on disk, {cause}.",
     end_sql=_read_sql("missing_commits_end"),
     end_text="The missing revisions are from before {time}.",
 )
@@ -246,8 +280,8 @@ _MISSING_EPOCHS: Final = Limit(
     tables=("lifecycle_records",),
     queries=(),
     sql=_read_sql("missing_epochs"),
-    text="earlier registrations or tombstones of group{s} {names} are no longer on disk, usually "
-    "because compaction has removed them.",
+    field="group",
+    text="earlier registrations or tombstones of group{s} {names} are no longer on disk, {cause}.",
     end_sql=_read_sql("missing_epochs_end"),
     end_text="The missing records are from before {time}.",
 )
@@ -256,6 +290,7 @@ _MISSING_ENDS_OF_EPOCHS: Final = Limit(
     tables=(*MISSING_COMMITS.tables, *_MISSING_COMMITS_OF_EPOCHS.tables),
     queries=(*MISSING_COMMITS.queries, *_MISSING_COMMITS_OF_EPOCHS.queries),
     sql=_read_sql("missing_ends_of_epochs"),
+    field="group",
     text="the last commits before a deletion of group{s} {names} may be missing, because the "
     "backups have a gap at that time. See the table history_gaps.",
     needs_backups=True,
@@ -263,10 +298,17 @@ _MISSING_ENDS_OF_EPOCHS: Final = Limit(
 UNDONE_COMMITS: Final = _RestoreLimit(
     tables=_MISSING_ENDS_OF_EPOCHS.tables, queries=_MISSING_ENDS_OF_EPOCHS.queries, sql="", text=""
 )
-_UNDONE_RECORDS: Final = replace(
+#: A recovery keeps the records. The files do not say which topics had undone records.
+UNDONE_RECORDS: Final = replace(
     UNDONE_COMMITS,
-    tables=("appends",),
-    queries=("written_between", "records_of_key", "payload_search"),
+    tables=(
+        *("records", "committed_records", "appends", "largest_records", "aggregates", "producers"),
+        *("journal_frames", "staged_records", "transactions", "transaction_partitions"),
+    ),
+    queries=(
+        *("written_between", "records_of_key", "payload_search", "keys_with_most_versions"),
+        *("journal_records", "transaction_history", "transaction_outcomes"),
+    ),
     kinds=("restore", "rollback"),
 )
 #: The revisions of a transactional ID begin with 1.
@@ -274,6 +316,7 @@ REWRITTEN_JOURNAL: Final = Limit(
     tables=("journal_frames", "staged_records", "transaction_partitions", "events"),
     queries=("timeline", "transaction_history", "journal_records", "transaction_outcomes"),
     sql=_read_sql("rewritten_journal"),
+    field="transaction",
     text="the journal no longer has the earlier states of {names}, usually because compaction "
     "has removed them.",
 )
@@ -354,6 +397,7 @@ _UNASSIGNED_PARTITIONS: Final = Limit(
     tables=("group_partitions", "consumer_lag"),
     queries=(),
     sql=_read_sql("unassigned_partitions"),
+    field="group",
     text="the topic of group{s} {names} has partitions that were added after the registration. "
     "They do not count as lag until a broker grows the group, which it never does for a pattern. "
     "See the query never_received.",
@@ -373,6 +417,7 @@ _SKIPPED_RECORDS: Final = Limit(
     tables=("offset_losses",),
     queries=("offset_losses", "never_received"),
     sql=_read_sql("skipped_records"),
+    field="group",
     text="group{s} {names} may have skipped records by committing an old offset in a new log. The "
     "files cannot prove this. See the column possibly_skipped of offset_losses.",
     omits_rows=False,
@@ -384,6 +429,7 @@ _DELETED_GROUPS: Final = Limit(
     tables=("offset_losses",),
     queries=("offset_losses",),
     sql=_read_sql("deleted_groups"),
+    field="group",
     text="the deletion of group{s} {names} has no row in offset_losses, because a deleted group "
     "gets its rows only when it is registered again. To see the last offsets of such a group, run "
     "the query offset_history with its name as the parameter group, and read the last revision.",
@@ -394,15 +440,16 @@ _LOST_PARTITIONS: Final = Limit(
     columns=("unread",),
     queries=("unread", "stalled_partitions"),
     sql=_read_sql("lost_partitions"),
+    field="group",
     text="the lag of group{s} {names} is unknown in the partitions whose place is no_log, because "
     "their logs are lost. There, 0 does not mean that all records were read.",
     misleads=True,
 )
 
-#: Of the limits with one text, a statement gets only the first that applies, so the widest leads.
+#: A statement gets one note for all limits that have the same text.
 LIMITS: Final = (
     UNDONE_COMMITS,
-    _UNDONE_RECORDS,
+    UNDONE_RECORDS,
     _ORPHANS,
     _UNKNOWN_CAUSES,
     _SKIPPED_RECORDS,

@@ -31,7 +31,7 @@ def compacted():
         "type as ('group_registration'));"
         "create table group_lives (group_name, epoch, topic, state, commits, began, ended,"
         " grown_from);"
-        "create table findings (finding_id, code, detail);"
+        "create table findings (finding_id, code, detail, path, severity, effect);"
         "create table history_backups (backup);"
         "create table files (topic, marker_bytes);"
         "create table initial_offsets (file_id, position, topic, revision)"

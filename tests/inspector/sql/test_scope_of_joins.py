@@ -8,8 +8,6 @@ import pytest
 from support import database_help as help_
 
 import inspect_db
-from inspect_db.schema import schema_objects
-from inspect_db.sql.notes.table_limits import LIMITS
 from inspect_db.sql.scope import read_statement_scope
 
 #: For each field of a scope, its column and three tables. All also have the column ``revision``
@@ -39,11 +37,10 @@ def test_the_first_query_of_the_readme_names_only_its_group():
         ("left outer join group_lives using (group_name) where s.group_name = 'a'", "a"),
         ("left join group_lives l using (group_name) where l.group_name = 'a'", "a"),
         ("join group_lives using (group_name) where ended is not null and group_name = 'a'", "a"),
-        ('join group_lives using ("group_name") where "s"."group_name" = "order"', "order"),
+        ("""join group_lives using ("group_name") where "s"."group_name" = 'a'""", "a"),
         (", group_lives l where (l.epoch, l.group_name) = (s.epoch, s.group_name) and {a}", "a"),
         ("join events on who = group_name where who = 'a'", "a"),
         ("join snapshots t using (group_name) where {a}", "a"),
-        ("join partitions using (topic) where {a}", "a"),
         ("join group_lives using (epoch) where {a}", None),
         ("join snapshots t using (topic) where {a}", None),
         ("join group_lives l on l.group_name > s.group_name where {a}", None),
@@ -54,7 +51,11 @@ def test_the_first_query_of_the_readme_names_only_its_group():
         ("right join group_lives l on l.group_name = s.group_name and {a}", None),
         ("full join group_lives l on l.group_name = s.group_name and {a}", None),
         ("join consumer_records using (file_id) where {a}", None),
-        ("join my_view using (group_name) where {a}", None),
+        ("join (group_lives join snapshots) using (epoch) where {a}", None),
+        ("where {a} and exists (select 1 from group_lives where group_name = s.group_name)", "a"),
+        ("where exists (select 1 from group_lives where s.group_name = 'a')", None),
+        ("where {a} and epoch is not distinct from 1", "a"),
+        ("where {a} and " + "(" * 2000, None),
         ("join (select * from group_lives) using (group_name) where {a}", None),
         ("join group_lives using (group_name) where {a} union select 1 from snapshots", None),
         ("join group_lives using (group_name) where {a} and epoch in (select 1 from events)", None),
@@ -62,7 +63,8 @@ def test_the_first_query_of_the_readme_names_only_its_group():
 )
 def test_a_join_selects_a_group_if_all_its_tables_keep_to_it(rest, group):
     sql = f"select 1 from snapshots as s {rest}".format(a="s.group_name = 'a'")
-    assert read_statement_scope(sql, {"name": "bound"}).group == group
+    groups = {scope.group for *_, scope in read_statement_scope(sql, {"name": "bound"}).reads}
+    assert (groups.pop() if len(groups) == 1 else None) == group
 
 
 def make_join(rng, column, tables):
@@ -78,9 +80,15 @@ def make_join(rng, column, tables):
             *("({} == {})", "({}, 1) = ({}, 1)", "{} <> {}", "not {} = {}", "({} = {}) is null"),
             *("({} = {}) = 0", "0 between 0 and {} = {}", "{} = {} or a.revision = 1"),
             *(f"{column} = 'x'", "a.revision = b.revision", "b.revision is null"),
+            *("({} = {} or {} = {})", "{} in ({}, 'z')", "{} not in ('x', {})", "{} like 'X%'"),
+            *("not ({} = {} and {} = {})", "{} between {} and {}", "{} is {}"),
+            *(
+                f"{test} (select s.{column} from {rng.choice(tables)} s where s.{column} = {{}})"
+                for test in ("exists", "not exists", "{} in", "{} not in")
+            ),
         )
         return " and ".join(
-            rng.choice(forms).format(make_operand(), make_operand())
+            rng.choice(forms).format(*(make_operand() for _ in range(4)))
             for _ in range(rng.randint(1, 2))
         )
 
@@ -98,6 +106,12 @@ def test_the_rows_outside_the_scope_do_not_change_what_sqlite_returns(field):
     column, tables = MODELS[field]
     rng, narrowed = random.Random(1), 0
     rows = [(name, revision) for name in ("x", "y", "z", None) for revision in (1, 2, 3)]
+
+    def is_asked(reads, table, name):
+        scopes = (scope for _, read, scope in reads if read == table)
+        names = [name] if name else ["x", "y", "z"]  # a scope has null if it has every name
+        return any(it.select_names(field, names) == names for it in scopes)
+
     with closing(sqlite3.connect(":memory:")) as connection:
 
         def run(sql, contents):
@@ -109,26 +123,19 @@ def test_the_rows_outside_the_scope_do_not_change_what_sqlite_returns(field):
 
         for _ in range(400):
             sql = make_join(rng, column, tables)
-            if (name := getattr(read_statement_scope(sql, {}), field)) is None:
-                continue
+            reads = read_statement_scope(sql, {}).reads
             whole = {table: rng.sample(rows, 7) for table in tables}
             try:
                 expected = run(sql, whole)
             except sqlite3.OperationalError:  # an ambiguous column
                 continue
-            within = {table: [it for it in whole[table] if it[0] == name] for table in tables}
+            within = {
+                table: [row for row in whole[table] if is_asked(reads, table, row[0])]
+                for table in tables
+            }
             assert run(sql, within) == expected, sql
-            narrowed += 1
-    assert narrowed > 20
-
-
-@pytest.mark.parametrize("field", MODELS)
-def test_a_table_whose_limit_depends_on_a_name_that_it_lacks_keeps_the_whole_note(field):
-    column, (first, *_) = MODELS[field]
-    for table in {table for limit in LIMITS if f":{field}" in limit.sql for table in limit.tables}:
-        if {column, "who"}.isdisjoint(schema_objects()[table].columns):
-            sql = f"select 1 from {first} as a, {table} where a.{column} = 'x'"
-            assert getattr(read_statement_scope(sql, {}), field) is None, table
+            narrowed += any(within[table] != whole[table] for _, table, _ in reads)
+    assert narrowed > 40
 
 
 def test_a_group_does_not_hide_the_damage_of_a_topic_that_is_joined_to_it():

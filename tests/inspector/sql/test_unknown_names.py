@@ -53,7 +53,7 @@ def find_notes(path, sql, **values):
         ("select * from committed_records where topic == 'Orders'", [ORDERS]),
         ("select count(*), max(record_offset) from records where topic is 'Orders'", [ORDERS]),
         ("select * from records as r where 'Orders' = r.topic", [ORDERS]),
-        ('select * from records where "topic" = "Orders"', [ORDERS]),
+        ("select * from records where \"topic\" = 'Orders'", [ORDERS]),
         ("select sum(topic = 'Orders') from records", [ORDERS]),
         ("select * from records where topic = 'Orders' or (topic = 'Orders')", [ORDERS]),
         ("select * from records where topic = 'xyz'", ["the database has no topic 'xyz'"]),

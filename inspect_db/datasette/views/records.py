@@ -15,7 +15,7 @@ from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
-from inspect_db.sql.notes.table_limits import REMOVED_RECORDS
+from inspect_db.sql.notes.table_limits import REMOVED_RECORDS, UNDONE_RECORDS
 from inspect_db.values import SIGNED_MAX
 
 
@@ -99,9 +99,13 @@ def show_record(page: Page) -> Any:
             *location,
             page.parse_query_number("item") or 0,
             staged=page.may_view_optional_tables,
+            first_byte=page.parse_query_number("byte"),
         )
     except OverflowError:
         document = None
+    if document and document["record"]:
+        note = single_record.describe_earlier_use(page.connection, document["record"])
+        document["notes"] = [note] if note else []
     gap = None
     if document and document["record"] and not page.json:
         gap = record_list.gap_before(
@@ -127,7 +131,8 @@ def show_aggregates(page: Page) -> Any:
     document = aggregates.list_aggregates(page.connection, name, page.list_options)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.aggregates)
-    return page.respond("aggregates.html", document)
+    undone = UNDONE_RECORDS.describe(page.connection)
+    return page.respond("aggregates.html", document | {"notes": [undone] if undone else []})
 
 
 def show_aggregate(page: Page) -> Any:

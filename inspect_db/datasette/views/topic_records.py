@@ -42,10 +42,12 @@ def show_topic_records(page: Page) -> Any:
     partition = page.parse_query_number("partition")
     start = parse_start_location(page)
     number = None if partition is None else to_sql_number(partition)
-    log = TopicLog(page.connection, page.reader, topic, number, parse_time_span(page.query))
+    span = parse_time_span(page.query)
+    log = TopicLog(page.connection, page.reader, topic, number, span)
+    scope = Scope(topic=topic, since=span.since, until=span.until)
     view = "records" if topic == INTERNAL_TOPIC else "committed_records"
     notes = (
-        run_cached(notes_on_table, page.connection, view, Scope(topic=topic))
+        run_cached(notes_on_table, page.connection, view, scope)
         if page.may_view_optional_tables
         else ()
     )

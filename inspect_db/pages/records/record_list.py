@@ -25,6 +25,8 @@ from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, read_
 from inspect_db.pages.records import payloads
 from inspect_db.pages.records.time_filter import TimeFilter
 from inspect_db.pages.time_span import ALL_TIMES, TimeSpan
+from inspect_db.sql.notes.table_limits import UNDONE_RECORDS
+from inspect_db.sql.scope import Scope
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: A search examines about this many records for one page.
@@ -103,6 +105,8 @@ def list_records(
         lost_ranges = read_if_available(
             lambda: _list_lost_ranges(connection, (topic, partition), items, selection)
         )
+    span = Scope(since=selection.span.since, until=selection.span.until)
+    undone = UNDONE_RECORDS.describe(connection, span)
     return summary | {
         "offset": selection.offset,
         "newest": selection.newest,
@@ -115,7 +119,7 @@ def list_records(
         "searched_all": next_location is None or len(items) > LIST_LIMIT,
         "has_evidence": reader is not None,
         **times.describe(topic),
-        "notes": times.list_notes(topic, partition),
+        "notes": [*filter(None, [undone]), *times.list_notes(topic, partition)],
     }
 
 

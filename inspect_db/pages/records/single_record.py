@@ -38,11 +38,13 @@ from inspect_db.pages.records import payloads, staged_records
 from inspect_db.pages.records.record_fields import Field, fields_of
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql.functions import as_json, with_counted_offset
+from inspect_db.sql.restores import describe_restores, list_restores
+from inspect_db.sql.scope import Scope
 from inspect_db.values import name_bytes
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256
-#: Maximum number of bytes that are shown for a journal frame.
+#: Maximum number of bytes that are shown for a journal frame, and on each further page of bytes.
 MAX_RAW_BYTES: Final = 4096
 #: Maximum number of bytes of one field in the document.
 _FIELD_BYTES: Final = DEFAULT_LIMIT
@@ -56,6 +58,7 @@ def describe_record(
     item: int = 0,
     *,
     staged: bool = False,
+    first_byte: int | None = None,
 ) -> JsonObject | None:
     """The JSON document that describes what is at a position in a file.
 
@@ -64,6 +67,7 @@ def describe_record(
 
     ``stored_payload`` is what the database has of a record's payload. With ``staged``, which needs
     the table ``staged_records``, a frame that cannot be read gets its ``stored_records``.
+    With ``first_byte``, the document has the raw bytes of the file from that position on.
     """
     file = fetch_one(
         connection,
@@ -102,7 +106,9 @@ def describe_record(
         ),
         "journal_frame": frame,
         "neighbours": _find_neighbours(connection, file, position),
-        "bytes": _describe_bytes(connection, reader, file, position, _raw_length(frame)),
+        "bytes": _describe_bytes(connection, reader, file, position, _raw_length(frame))
+        if first_byte is None
+        else _describe_bytes(connection, reader, file, first_byte, MAX_RAW_BYTES, decode=False),
         **list_findings_where(
             connection,
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
@@ -177,6 +183,20 @@ def _describe_consumer_record(
         location,
     )
     return {**row, **(lifecycle_record or snapshot or {})}
+
+
+def describe_earlier_use(connection: SqlConnection, record: JsonObject) -> str | None:
+    """The note on a record whose offset a restore may have freed, or ``None``."""
+    written = record["appended_at"]
+    restores = [
+        it
+        for it in list_restores(connection, Scope(until=written))
+        # A record from before a restore is from its backup. Records have only the second.
+        if it.kind == "rollback"
+        or (it.kind == "restore" and (not written or written[:19] >= str(it.until)[:19]))
+    ]
+    note = describe_restores(restores)
+    return note and f"this offset may have belonged to another record before, because {note}"
 
 
 # -- neighbours ----------------------------------------------------------------------------
@@ -267,13 +287,15 @@ def _describe_bytes(
     file: JsonObject,
     position: int,
     length: int,
+    *,
+    decode: bool = True,
 ) -> JsonObject:
     """The bytes of the record, or the reason why they are not shown."""
     if reader is None:
         return {"state": "no_evidence", "reason": "no directory with the evidence is named"}
     file_id = file["file_id"]
     try:
-        frame = read_frame(connection, reader, file_id, position)
+        frame = read_frame(connection, reader, file_id, position) if decode else None
         if frame is not None:
             return _describe_frame(connection, file, frame)
         raw = read(connection, reader, file_id, position, DEFAULT_LIMIT)
@@ -283,12 +305,14 @@ def _describe_bytes(
         return {"state": "end", "reason": "the file ends here"}
     return {
         "state": "raw",
-        "reason": _why_no_record(raw),
+        "reason": _why_no_record(raw) if decode else None,
         "length": len(raw.data),
         "proven": raw.is_verified,
         "grown": raw.has_file_grown,
         "hex": raw.data[:length].hex(),
-        "fields": _describe_partial_fields(raw),
+        "start": position,
+        "end": position + len(raw.data[:length]),
+        "fields": _describe_partial_fields(raw) if decode else [],
     }
 
 

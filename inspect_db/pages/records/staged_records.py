@@ -116,6 +116,7 @@ def describe_frame_content(
         ],
         "offsets_total": len(offsets),
         "json": payloads.excerpt(payload, limit=DEFAULT_LIMIT),
+        "is_json_cut": len(payload) > DEFAULT_LIMIT,
     }
 
 

@@ -177,6 +177,7 @@ def _run_queries(
                 seconds=(deadline - time.monotonic()) * time_share,
                 escaped=True,  # the text can have the backslash escapes that our pages print
                 row_filter="not in_log" if query == _JOURNAL_QUERY else "true",
+                accepts_cut_payloads=True,  # this page also finds keys, and lists its gaps
             )
         except QueryError as error:
             scope = _describe_scope(query, parameter)

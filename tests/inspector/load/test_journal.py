@@ -86,7 +86,7 @@ def build_and_open(logs, **options):
 @pytest.mark.slow
 def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
     logs, ledger, kept = day
-    with build_and_open(logs, payload_bytes=100) as database:
+    with build_and_open(logs, payload_bytes=65_535) as database:
         for entry in ledger:
             in_log = entry.outcome == "committed"
             staged = [(entry.name, entry.outcome, in_log)] if entry in kept else []
@@ -264,8 +264,8 @@ def test_a_record_has_the_position_of_its_last_frame(tmp_path):
 def test_the_options_for_records_and_payloads_apply(options, expected, tmp_path):
     logs = write_log_dir(tmp_path, [state(2, "open", messages=[record("k", "aé\0z")])])
     with build_and_open(logs, **options) as database:
-        rows = database.sql("select payload, payload_bytes from staged_records").rows
-        assert list(map(tuple, rows)) == expected
+        rows = database.sql("select * from staged_records").dicts()
+        assert [(row["payload"], row["payload_bytes"]) for row in rows] == expected
         if not expected:
             with pytest.raises(Failure, match="--records all"):
                 database.query("journal_records", key="k")

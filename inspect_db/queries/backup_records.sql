@@ -8,9 +8,8 @@
 -- needs: payloads
 -- parameter backup: Path of the database that was built from the backup. (required) [database]
 with logs as (
-    select topic, instance_id, @include(load, log_epoch.sql) as epoch from main.topics
-    union all
-    select topic, instance_id, @include(load, log_epoch.sql) from backup.topics
+    select topic, instance_id, @include(load, log_epoch.sql) as epoch
+    from (select * from main.topics union all select * from backup.topics)
 ),
 reset as (
     select topic from logs

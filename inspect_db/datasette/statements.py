@@ -21,7 +21,7 @@ from inspect_db.datasette.request_state import (
     RequestState,
     memory_budget,
 )
-from inspect_db.sql.lexer import column_keys
+from inspect_db.sql.lexer import column_keys, sources_of, words_of
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SearchResult
 from inspect_db.sql.statement import NoteFinder, prepare_statement
@@ -224,12 +224,14 @@ class ClientQuery:
         values = {} if self.params is None else self.params
         if not isinstance(values, Mapping):  # only Datasette's own lookups pass a list
             return run_statement(connection, AdaptedStatement(self.sql, {}), values, options)
+        # A query in Datasette's metadata has a name of its own, and is as free as a client's.
+        is_table_page = ("main", request.table.lower()) in sources_of(words_of(self.sql))
         statement = self.pending.statement = prepare_statement(
             connection,
             self.sql,
             dict(values.items()),
             entered_as_text=is_client_sql,
-            is_generated=not is_client_sql,
+            is_generated=is_table_page or not options.is_main_query,
             is_main_query=options.is_main_query,
             may_read_files=self.may_read_files,
         )

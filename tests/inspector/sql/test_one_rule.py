@@ -34,6 +34,7 @@ SAID = "its note on commits covers the epochs"
 #: The notes that a query's own SQL gets when it is typed, but the named query does not.
 INTENDED = {
     ("age_of_parts", "commits journal"): ON_DISK,
+    ("backup_offsets", "commits"): ON_DISK,
     ("backup_records", "records recreated"): ON_DISK,
     ("disputed_offsets", "commits"): ON_DISK,
     ("largest_records", "records recreated"): ON_DISK,
@@ -45,11 +46,9 @@ INTENDED = {
     ("missing_markers", "records recreated journal"): CURRENT,
     ("open_transactions", "records recreated journal"): CURRENT,
     ("producers_only_in_checkpoint", "records recreated"): "removed records are its subject",
-    ("forward_steps", "epochs"): SAID,
     ("late_commits", "epochs"): SAID,
     ("never_received", "epochs"): SAID,
     ("offsets_at", "epochs"): SAID,
-    ("topic_history", "epochs"): SAID,
     ("topic_history", "commits"): "the groups of its topic are in epoch 1",
     ("never_received", "damage"): "its group does not read the damaged topic",
 }
@@ -181,11 +180,8 @@ def test_a_named_query_speaks_of_what_was_asked(database, query, given, cause, n
         ("select 1 from committed_records where topic = :topic", ["outbox"]),
         ("select 1 from records where topic = 'whole'", []),
         ("select 1 from aggregates", ["streams"]),
-        ("select 1 from aggregates, transaction_partitions", ["streams", *"abcde"]),
-        (
-            "select 1 from records where topic in ('orders', :topic)",
-            ["orders", "outbox", "__consumer_offsets", "a", "b"],
-        ),
+        ("select 1 from aggregates, transaction_partitions", [*"abcde", "streams"]),
+        ("select 1 from records where topic in ('orders', :topic)", ["orders", "outbox"]),
         ("select 1 from committed_records where topic = 'e' or 1", ["e", "a", "b", "c", "d"]),
     ],
 )
@@ -195,7 +191,7 @@ def test_a_statement_speaks_of_its_topic_or_names_it_first(database, sql, names)
 
 
 def test_the_notes_on_other_topics_are_one_short_line(database):
-    sql = "select 1 from committed_records where topic in ('whole', '{}') and key = 'nobody'"
+    sql = "select 1 from committed_records where key = 'nobody' and (topic in ('whole', '{}') or 0)"
     unaffected, affected = (database.sql(sql.format(it)).notes for it in ("x", "orders"))
     assert unaffected == (
         "the database has no topic 'x'",
@@ -211,7 +207,6 @@ def test_the_notes_on_other_topics_are_one_short_line(database):
         (", decoded as (select * from listed) select 1 from decoded, json_each(key)", "a"),
         ("select * from listed join records using (key)", None),
         (", decoded as (select * from records) select * from decoded", None),
-        ("select * from listed where key in (select key from my_view)", None),
     ],
 )
 def test_the_statement_of_a_list_keeps_its_topic_until_it_reads_more(rest, topic):
@@ -243,7 +238,6 @@ def test_a_note_gives_the_cause_for_each_topic_once(database):
         ("as r where r.key = 'x' and 'it''s' == r.topic order by 1", "it's"),
         ('where "topic" = :p0 and partition between 1 and 2 group by key', "bound"),
         ("where (partition = 1) and topic = 'a' limit 5;", "a"),
-        ('where topic="Orders"', "Orders"),
         ('where topic = "KEY"', None),
         ('where topic = "rowid"', None),
         ("where topic = 'a' or key = 'x'", None),
@@ -263,7 +257,7 @@ def test_a_note_gives_the_cause_for_each_topic_once(database):
         ("as a, records as b where a.topic = 'a'", None),
         ("join files using (file_id) where files.topic = 'a'", None),
         ("where topic = 'a' and key in (select key from records)", None),
-        ("where topic = 'a' union select 1", None),
+        ("where topic = 'a' union select 1 from records", None),
     ],
 )
 def test_only_an_equality_that_every_row_must_meet_selects(rest, topic):

@@ -39,6 +39,7 @@ class RequestState:
     export: bool = False
     database: str | None = None
     urls: PageUrls | None = None
+    parameters: tuple[tuple[str, str], ...] = ()
     is_single_row: bool = False
     has_facets: bool = False
     #: Datasette's ``_shape`` of JSON. It is empty for the default.

@@ -110,6 +110,17 @@ def test_a_page_without_that_form_still_names_the_cause(page, home):
     assert "since" in page.locator("main").inner_text()
 
 
+def test_the_filters_of_a_table_can_be_corrected(page, home):
+    page.goto(home.replace("/-/cursus", "") + "/records?topic=orders&partition=0")
+    page.locator("select[name=_filter_column]").select_option("appended_at")
+    page.locator("select[name=_filter_op]").select_option("gte")
+    assert submit(page, {"_filter_value": "2026-09-08 8.02"}) == 400
+    assert "2026-09-08 8.02" in page.locator(".lead").inner_text()
+    assert page.locator("input[name=appended_at__gte]").input_value() == "2026-09-08 8.02"
+    assert submit(page, {"appended_at__gte": "2026-09-08T08:02:00Z"}) == 200
+    assert page.locator("table.rows-and-columns tbody tr").count() == 2
+
+
 def test_a_named_query_keeps_its_form(page, home):
     page.goto(home.replace("/-/cursus", "") + "/query-written_between")
     typed = NOON | {"topic": "orders"}

@@ -44,7 +44,7 @@ lazy from cursus.evidence.errors import LogDirectoryError
 lazy from cursus.evidence.fs.files import EvidenceFile
 lazy from cursus.evidence.fs.location import Location
 lazy from cursus.formats.metadata.aggregate_files import VERSION_LENGTH
-lazy from cursus.formats.segment import older_records
+lazy from cursus.formats.segment import later_records, older_records
 lazy from cursus.replay.interfaces import UnreadableError
 
 # This module imports the code that opens files only when it is used, because that code needs NumPy
@@ -233,6 +233,17 @@ def read_frame(
     if excerpt.has_file_grown and not excerpt.is_verified:
         _check_against_row(connection, excerpt)
     return excerpt
+
+
+def decode_any_format(data: bytes | None) -> codec.Record | None:
+    """The record in any format, or ``None`` if the bytes are not a record."""
+    if data is None:
+        return None
+    try:
+        return later_records.decode(data)
+    except FormatError:
+        older = older_records.decode_for_any_partition(data)
+        return older[1] if older else None  # the first item is the layout
 
 
 def read_snapshot_payload(

@@ -43,7 +43,7 @@ MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 _READ_FROM_FILES: Final = {
     "records": "_payload_as_stored(payload(file_id, position))",
     "committed_records": "_payload_as_stored(payload(file_id, position))",
-    "staged_records": "_payload_as_stored(staged_payload(file_id, position, item))",
+    "staged_records": "_payload_as_stored(_staged_payload(file_id, position, item))",
     "consumer_records": None,
 }
 _CAUSE: Final = "the statement reads the column payload, but "

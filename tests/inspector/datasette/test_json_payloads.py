@@ -95,8 +95,7 @@ def test_sql_reads_snapshots_under_the_rules_for_payloads(folder):
     sql = "select payload(file_id, position) from aggregate_snapshots order by key"
     with inspect_db.open(folder / "a.db", folder / "data") as database:
         answer = database.sql(sql)
-    assert answer.rows == [(b"only in a snapshot",), (LONG.encode()[:65_536],)]
-    assert "has 1 payload of more than 65,536 bytes" in answer.notes[0]
+    assert answer.rows == [(b"only in a snapshot",), (LONG.encode(),)]
     with inspect_db.open(folder / "a.db") as database, pytest.raises(Failure, match="--evidence"):
         database.sql(sql)
 

@@ -325,11 +325,11 @@ def site(unhashed: LoadedLog) -> Site:
 
 
 @pytest.mark.slow
-def test_answers_are_capped_unless_more_is_asked_for(unhashed: LoadedLog, site: Site) -> None:
+def test_answers_are_whole_unless_less_is_asked_for(unhashed: LoadedLog, site: Site) -> None:
     at = f"{unhashed.file_id}, {unhashed.positions[2]}"
-    sql = f"select length(payload({at})), length(record_hex({at})), record_json({at})"
+    sql = f"select length(payload({at})), length(record_hex({at})), record_json({at}, 65536)"
     ((size, digits, text),) = site.rows("broker", sql)
-    assert (size, digits) == (65_536, 2 * 65_536)
+    assert (size, digits) == (100_000, 200_178)
     cut = json.loads(text)
     assert (len(cut["payload"]), cut["payload_bytes"]) == (65_536, PAYLOAD_BYTES)
     sql = f"select length(payload({at}, 70000)), length(payload({at}, 1000000)), "

@@ -66,9 +66,11 @@ def test_a_payload_is_whole_text_or_bytes_or_null(tmp_path):
         runtime.storage.publish("t", 0, [Record(payload=it) for it in payloads])
     inspect_db.build(tmp_path / "log", tmp_path / "a.db", payload_bytes=10)
     with inspect_db.open(tmp_path / "a.db") as database:
+        answer = database.sql("select * from committed_records order by record_offset")
+    assert [row["payload"] for row in answer.dicts()] == ['{"é": 1}', b"\xff", "", None]
+    with inspect_db.open(tmp_path / "a.db", tmp_path / "log") as database:
         answer = database.sql("select payload from committed_records order by record_offset")
-    assert answer.rows == [('{"é": 1}',), (b"\xff",), ("",), (None,)]
-    assert "more than 10 bytes are null" in answer.notes[0]
+    assert answer.rows == [('{"é": 1}',), (b"\xff",), ("",), ('{"long": "0123456789"}',)]
 
 
 @pytest.mark.parametrize("schema", stored_databases.SCHEMAS)

@@ -14,6 +14,7 @@ from inspect_db.cli.program import run
 TIMES = "select topic, partition, record_offset, appended_at from {} where topic = 'orders'"
 FIRST = "orders/partition_0_segment_00000000000000000000"
 UNTIMED = 'a filter on the time leaves out 2 records without a time, in topic "orders".'
+UNCOUNTED = 'the times in this result leave out 2 records without a time, in topic "orders".'
 
 
 def open_built(store, **options):
@@ -99,18 +100,22 @@ def test_the_name_of_a_backup_ends_a_span_with_its_second(database):
 
 
 @pytest.mark.parametrize(
-    ("sql", "has_note"),
+    ("sql", "note"),
     [
-        ("select 1 from records where topic = 'orders' and appended_at > '2026'", True),
-        ("select max(appended_at) from committed_records where topic = 'orders'", True),
-        ("select * from appends where topic = 'orders'", True),
-        ("select 1 from records where topic = 'timed' and appended_at > '2026'", False),
-        ("select appended_at, * from records where checksum_state = 'intact'", False),
-        ("select 1 from records where appended_at > '2026' or appended_at is null", False),
+        ("select 1 from records where topic = 'orders' and appended_at >= '2026'", UNTIMED),
+        ("select date(appended_at) as day from records where topic = 'orders' and day", UNTIMED),
+        ("select max(appended_at) from committed_records where topic = 'orders'", UNCOUNTED),
+        ("select 1 from records where topic = 'orders' order by appended_at limit 1", UNCOUNTED),
+        ("select * from appends where topic = 'orders'", UNCOUNTED),
+        ("select 1 from records where topic = 'timed' and appended_at >= '2026'", None),
+        ("select appended_at, * from records where checksum_state = 'intact'", None),
+        ("select appended_at as at, key from records order by at", None),
+        ("select date(appended_at), count(*) from records group by date(appended_at)", None),
+        ("select 1 from records where appended_at >= '2026' or appended_at is null", None),
     ],
 )
-def test_only_a_statement_that_drops_records_gets_a_note(database, sql, has_note):
-    assert list(database.sql(sql).notes) == [UNTIMED] * has_note
+def test_only_a_statement_that_drops_records_gets_a_note(database, sql, note):
+    assert list(database.sql(sql).notes) == ([note] if note else [])
 
 
 @pytest.mark.parametrize("until", ["2026-09-08", "2026-09-08T10:00+02:00"])
@@ -205,11 +210,10 @@ def test_an_export_has_the_times(store, tmp_path, capsys):
     run(["fleet", "query", str(tmp_path / "all"), "--sql", TIMES.format("records"), "--json"])
     rows = [tuple(row.values()) for row in json.loads(capsys.readouterr().out)]
     assert {row[:3]: row[3] for row in rows} == store.ledger
-    sql = f"{TIMES.format('records')} and appended_at > '2026-09-08 08:00'"
+    sql = f"{TIMES.format('records')} and appended_at >= '2026-09-08 08:00'"
     run(["fleet", "query", str(tmp_path / "all"), "--sql", sql])
     notes = " ".join(capsys.readouterr().err.split())
     assert "leaves out 2 records without a time" in notes
-    assert "two different forms" in notes
 
 
 def test_a_dump_has_the_times(store, capsys):

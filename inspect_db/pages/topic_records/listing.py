@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from cursus.console.display import keep_mark
@@ -19,6 +20,7 @@ from cursus.replay.finding_limits import format_names
 from inspect_db.pages import JsonObject, decode_stored, fetch_one, is_manifest_missing
 from inspect_db.pages.records import payloads
 from inspect_db.pages.records.record_list import RecordLocation
+from inspect_db.pages.topic_records.exact_numbers import LONG_NUMBER, is_rounded_by_sqlite
 from inspect_db.pages.topic_records.field_notes import note_similar_value, note_unknown_field
 from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer, read_fields
 from inspect_db.pages.topic_records.reading_order import choose_page_size, iter_batches
@@ -43,6 +45,8 @@ _TOO_LARGE: Final = f"a filter reads only the first {_MAX_TESTED_BYTES >> 20} Mi
 _MAX_REASONS: Final = 3
 #: In a time span, the notes on fields come from this many records.
 _SPAN_SAMPLE: Final = 25
+#: So many payloads of the sample are parsed to find the fields with long numbers.
+_LONG_NUMBER_SAMPLE: Final = 100
 
 
 def list_topic_records(
@@ -99,7 +103,12 @@ def list_topic_records(
         "unsearched": search.unsearched.total(),
         "notes": [*_list_unsearched_notes(log, search.unsearched), *notes],
         "summary": summary,
-        "sql": write_statement(log, wanted, with_times=times["has_times"]),
+        "sql": write_statement(
+            log,
+            wanted,
+            with_times=times["has_times"],
+            rounded=_find_rounded_fields(wanted, items, sample),
+        ),
         "has_evidence": log.reader is not None,
         **times,
     }
@@ -247,6 +256,24 @@ def _describe_rows(log: TopicLog, rows: list[Row], wanted: RecordFilter) -> list
             item["fields"] = item["labels"]["fields"] = {}
         items.append(item)
     return payloads.with_payloads(log.connection, log.reader, items)
+
+
+def _find_rounded_fields(
+    wanted: RecordFilter, items: list[JsonObject], sample: PayloadSample
+) -> set[FieldPath]:
+    """Find the columns in which the page or the sample has a number that SQLite would round."""
+    columns: list[tuple[str, str, FieldPath]] = [("fields", it, (it,)) for it in wanted.fields]
+    columns += [("paths", pointer, parse_pointer(pointer)) for pointer in wanted.paths]
+    if not columns:
+        return set()
+    # The label of a string that looks like a number has quotes.
+    labels = [
+        (path, it["labels"][key].get(name, "")) for it in items for key, name, path in columns
+    ]
+    paths = [path for _, _, path in columns]
+    for data in islice(filter(LONG_NUMBER.search, sample.payloads), _LONG_NUMBER_SAMPLE):
+        labels += ((path, value.label) for path, value in read_fields(data, paths).items())
+    return {path for path, label in labels if is_rounded_by_sqlite(label)}
 
 
 def _shorten(text: str) -> str:

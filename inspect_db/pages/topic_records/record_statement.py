@@ -11,13 +11,15 @@ has these only for unusual values. ``static/labels.js`` then hides the button.
 """
 
 import re
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from textwrap import indent
-from typing import Final
+from typing import Final, Literal
 
 from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.records.time_filter import RUNS_BY_SECOND
+from inspect_db.pages.topic_records.exact_numbers import NUMBER, write_equality
 from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
@@ -29,7 +31,6 @@ _COLUMNS: Final = ("partition", "record_offset", "key", "producer", "payload_byt
 #: Older versions of SQLite find a field by its path only if the payload spells the name without
 #: escapes. No usual JSON encoder escapes these characters.
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 #: The types of JSON, and SQLite's names for them.
 _TYPES: Final = {
     "string": "'text'",
@@ -134,10 +135,10 @@ class RecordFilter:
             kind = _select_field(self.shape_path if test.endswith("_path") else name, "type")
             has = test.startswith("has")
             conditions += [f"{kind} is not null"] if has else [f"{kind} is null", _IS_WHOLE]
+        if self.value is not None:  # before the text, which takes longer to test
+            conditions.append(_match_value(self.compared_path, self.value))
         if self.text is not None:
             conditions.append(_match_text(self.text))
-        if self.value is not None:
-            conditions.append(_match_value(self.compared_path, self.value))
         return conditions
 
     @property
@@ -146,7 +147,7 @@ class RecordFilter:
         if self.text:
             return self.text
         # A number has other spellings.
-        if isinstance(self.value, str) and not _NUMBER.fullmatch(self.value):
+        if isinstance(self.value, str) and not NUMBER.fullmatch(self.value):
             return _unquote(self.value) or self.value
         test, _, name = self.shape.partition(":")
         return name if test == "has" and _PLAIN_NAME.fullmatch(name) else None
@@ -159,18 +160,22 @@ class RecordFilter:
         )
 
 
-def write_statement(log: TopicLog, wanted: RecordFilter, *, with_times: bool = False) -> str:
-    """The statement that returns all records of the list, with its fields as columns."""
+def write_statement(
+    log: TopicLog,
+    wanted: RecordFilter,
+    *,
+    with_times: bool = False,
+    rounded: Collection[FieldPath] = (),
+) -> str:
+    """The statement that returns all records of the list, with its fields as columns.
+
+    The ``rounded`` fields have numbers that are too long for SQLite.
+    """
     content, reads_files = _select_content(log)
-    fields: list[tuple[str, str | FieldPath]] = [(name, name) for name in wanted.fields]
-    fields += [(pointer, parse_pointer(pointer)) for pointer in wanted.paths]
     time_column = ["appended_at"] * with_times
     columns = [
         ", ".join(_COLUMNS),
-        *(
-            f"{_select_field(field, 'value')} as {_name_column(name, number)}"
-            for number, (name, field) in enumerate(fields, 1)
-        ),
+        *_list_field_columns(wanted, rounded),
         "coalesce(json, content) as payload",
         *time_column,
     ]
@@ -195,6 +200,25 @@ def write_statement(log: TopicLog, wanted: RecordFilter, *, with_times: bool = F
         *([_write_where(conditions)] if conditions else []),
     ]
     return "\n".join(lines)
+
+
+def _list_field_columns(wanted: RecordFilter, rounded: Collection[FieldPath]) -> Iterator[str]:
+    """Yield a column for each field, and two for a ``rounded`` one.
+
+    Only a text can keep all digits, but a text sorts and compares wrongly. So neither column gets
+    the plain name of the field, under which a reader would expect both.
+    """
+    fields: list[tuple[str, str | FieldPath]] = [(name, name) for name in wanted.fields]
+    fields += [(pointer, parse_pointer(pointer)) for pointer in wanted.paths]
+    for number, (name, field) in enumerate(fields, 1):
+        value = _select_field(field, "value")
+        if ((field,) if isinstance(field, str) else field) not in rounded:
+            yield f"{value} as {_name_column(name, number)}"
+            continue
+        is_number = f"{_select_field(field, 'type')} in ({_TYPES['number']})"
+        exact = f"iif({is_number}, {_select_field(field, 'spelling')}, {value})"
+        yield f"{exact} as {_name_column(name, number, '_exact')}"
+        yield f"{value} as {_name_column(name, number, '_rounded')}"
 
 
 def write_count_statement(log: TopicLog, columns: str) -> str:
@@ -278,10 +302,9 @@ def _match_value(path: FieldPath, value: SqlName) -> str:
         tests.append(f"{kind} = 'text' and {actual} = {_quote(string)}")
     elif value in {"true", "false", "null"}:
         tests.append(f"{kind} = {_quote(value)}")
-    elif isinstance(value, str) and _NUMBER.fullmatch(value):
-        tests.append(f"{kind} in ('integer', 'real') and {actual} = json_extract('{value}', '$')")
-        if len(value) > 18 and value.lstrip("-").isdigit():  # SQLite may round such an ID
-            tests[-1] += f" and instr(json, '{value}')"
+    elif isinstance(value, str) and NUMBER.fullmatch(value):
+        is_equal = write_equality(actual, _select_field(path, "spelling"), value)
+        tests.append(f"{kind} in ({_TYPES['number']}) and {is_equal}")
     return "({})".format("\n    or ".join(tests))
 
 
@@ -302,11 +325,17 @@ def _avoid_escapes(sql: str) -> str:
     return re.sub(r"'(\\+)([^']*)'", respell, sql)
 
 
-def _select_field(field: str | FieldPath, part: str) -> str:
-    """The expression for the ``value`` or the ``type`` of a field. It is null if there is none."""
+def _select_field(field: str | FieldPath, part: Literal["value", "type", "spelling"]) -> str:
+    """The expression for the ``value`` or the ``type`` of a field. It is null if there is none.
+
+    The ``spelling`` is the text of a number, as the payload has it.
+    """
     path = (field,) if isinstance(field, str) else field
     if all(_PLAIN_NAME.fullmatch(name) and _can_spell(name) for name in path):
-        return f"{'json_type' if part == 'type' else 'json_extract'}(json, '$.{'.'.join(path)}')"
+        json_path = f"'$.{'.'.join(path)}'"
+        if part == "spelling":
+            return _select_spelling("json", json_path)
+        return f"{'json_type' if part == 'type' else 'json_extract'}(json, {json_path})"
     source = "decoded.json"  # ``json_each`` has a hidden column ``json`` too
     if "\0" in "".join(path):  # SQLite would end the name there
         source = _avoid_escapes(rf"replace({source}, '\u0000', '\ufffd')")
@@ -318,16 +347,31 @@ def _select_field(field: str | FieldPath, part: str) -> str:
         literal = _quote_as_text(to_sql_name(name.replace("\0", "\ufffd")))
         tests.append(f"{key} = {literal}")
         source = f"iif(f{level}.type in ('object', 'array'), f{level}.value, null)"
-    return f"(select f{len(path)}.{part} from {', '.join(tables)} where {' and '.join(tests)})"
+    last = f"f{len(path)}"
+    selected = f"{last}.{part}"
+    if part == "spelling":
+        # Older versions of SQLite cannot follow the path of a name with a dot or a quote.
+        spelling = _select_spelling(f"{last}.json", f"{last}.fullkey")
+        selected = f"coalesce(nullif({spelling}, 'null'), {last}.value)"
+    return f"(select {selected} from {', '.join(tables)} where {' and '.join(tests)})"
+
+
+def _select_spelling(document: str, json_path: str) -> str:
+    """With two paths, ``json_extract`` returns JSON, such as ``[1.10,null]``, and rounds nothing.
+
+    The operator ``->`` would be simpler, but needs SQLite 3.38.
+    """
+    return f"replace(ltrim(json_extract({document}, {json_path}, '$[#]'), '['), ',null]', '')"
 
 
 def _quote_as_text(value: SqlName) -> str:
     return _quote(value) if isinstance(value, str) else f"cast({_quote(value)} as text)"
 
 
-def _name_column(name: str, number: int) -> str:
+def _name_column(name: str, number: int, suffix: str = "") -> str:
     if not name or len(name) > _MAX_ALIAS_LENGTH or not _can_spell(name):
-        return f"field_{number}"
+        return f"field_{number}{suffix}"
+    name += suffix
     if name.lower() in {*_COLUMNS, "content", "payload", "json", "appended_at"}:
         name = f"payload.{name}"
     return '"{}"'.format(name.replace('"', '""'))

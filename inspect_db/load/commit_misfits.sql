@@ -8,6 +8,9 @@ exists (
         p.topic is null,
         o.partition >= t.declared_partitions + coalesce(t.undeclared_partitions, 0),
         p.log_end < o.committed_offset and p.live_segments > 0 and p.readable
-            and p.damaged_offsets = 0 and p.missing_offsets = 0 and p.unreachable_records = 0
+            and p.unreachable_records = 0 and not exists (
+                select 1 from damage as d
+                where (d.topic, d.partition) = (p.topic, p.partition) and d.kind <> 'corrupt'
+            )
     )
 )

@@ -8,6 +8,9 @@ records 7 to 9. The next segment begins at offset 12::
     7 to 9     unreachable   intact, but a broker stops at the first error in a file
     10 to 11   missing       nothing on disk accounts for them
 
+A record that does not match its checksum is *corrupt*. It can be decoded, so it counts as
+reachable, but a broker does not serve it. Each offset has one kind, and the other kinds come first.
+
 The input is the *runs* of each segment, its ranges of consecutive offsets: here 0 to 4 and 7 to 9.
 
 If part of a file is damaged, all offsets between the last record before it and the first record
@@ -34,7 +37,7 @@ from cursus.replay.interfaces import SegmentScan
 from inspect_db.offsets.intervals import Intervals, SuffixCounter
 from inspect_db.offsets.offset_runs import OffsetRuns
 
-Kind = Literal["missing", "unreachable", "damaged"]
+Kind = Literal["missing", "unreachable", "damaged", "corrupt"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +100,8 @@ class PartitionOffsets:
 
     ``base`` is the base offset of the first live segment, or ``None`` if there is none. ``log_end``
     is the offset after the last reachable record, or the base offset of the last live segment if
-    that is higher. ``damage`` lists the damaged, missing and unreachable offsets in ascending
-    order, as (kind, first offset, last offset).
+    that is higher. ``damage`` lists the offsets of each :data:`Kind` in ascending order, as (kind,
+    first offset, last offset).
     """
 
     base: int | None
@@ -108,7 +111,7 @@ class PartitionOffsets:
     _unreachable_records: SuffixCounter
 
     def count(self, kind: Kind) -> int:
-        """The number of missing, unreachable or damaged offsets."""
+        """The number of offsets of one kind."""
         return sum(
             last - first + 1 for range_kind, first, last in self.damage if range_kind == kind
         )
@@ -151,12 +154,14 @@ def analyse_offsets(
     *,
     starts_at_zero: bool,
     hwm: int | None,
+    changed: Iterable[int] = (),
 ) -> PartitionOffsets:
-    """Find the missing, unreachable and damaged offsets of a partition.
+    """Find the missing, unreachable, damaged and corrupt offsets of a partition.
 
     ``segments`` are its live segments in the order of their base offsets. ``starts_at_zero`` means
     that retention never removes the start of the log, so the log must begin at offset 0. ``hwm`` is
-    the high watermark in the checkpoint.
+    the high watermark in the checkpoint. ``changed`` has the offsets of the records that do not
+    match their checksums.
     """
     if not segments:
         return NO_LOG
@@ -186,10 +191,14 @@ def analyse_offsets(
         reachable, offsets_after_error, damaged, Intervals.from_pairs(_compacted_ranges(segments))
     )
     missing = Intervals.from_pairs([(start, stop - 1)] if start < stop else ()).without(explained)
+    corrupt = Intervals.from_pairs((offset, offset) for offset in changed).without(
+        Intervals.union(missing, unreachable, damaged)
+    )
     damage: list[tuple[Kind, int, int]] = [
         *(("missing", *pair) for pair in missing.pairs()),
         *(("unreachable", *pair) for pair in unreachable.pairs()),
         *(("damaged", *pair) for pair in damaged.pairs()),
+        *(("corrupt", *pair) for pair in corrupt.pairs()),
     ]
     return PartitionOffsets(
         base,

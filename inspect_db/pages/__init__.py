@@ -99,6 +99,15 @@ def fetch_list(
     return {key: items, f"{key}_total": total}
 
 
+def put_problems_first(problem: str, count: int, size: int = LIST_LIMIT) -> str:
+    """The terms to put at the start of an ``order by``, for a list that shows ``size`` rows.
+
+    If not all ``count`` rows fit, those with the highest value of ``problem`` come first, so that a
+    shortened list never looks healthier than the whole. A complete list keeps its usual order.
+    """
+    return f"coalesce({problem}, 0) desc, " if count > size else ""
+
+
 def read_partial_note(connection: SqlConnection) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(connection)
@@ -142,18 +151,22 @@ def list_findings_where(
 
     In the condition, ``f`` is the alias of the table ``findings``.
     """
+    count = fetch_int(connection, f"select count(*) from findings as f where {condition}", values)
+    first = put_problems_first("(f.severity = 'error') + (f.severity <> 'info')", count)
     return {
         "findings": fetch_all(
             connection,
             f"select {FINDING_COLUMNS}, c.meaning from findings as f "
             "join finding_codes as c on c.code = f.code "
-            f"where {condition} order by f.finding_id limit {LIST_LIMIT}",
+            f"where {condition} order by {first}f.finding_id limit {LIST_LIMIT}",
             values,
         ),
-        "findings_total": fetch_int(
-            connection, f"select count(*) from findings as f where {condition}", values
-        ),
+        "findings_total": count,
     }
+
+
+#: How much attention a row of ``committed_offsets`` or ``group_partitions`` needs, from 0 to 2.
+POSITION_PROBLEM: Final = "iif(place <> 'in_log' or unreachable or disputed, 2, unread > 0)"
 
 
 def list_uncommitted(connection: SqlConnection, where: str, values: Sequence[Any]) -> JsonObject:
@@ -163,13 +176,15 @@ def list_uncommitted(connection: SqlConnection, where: str, values: Sequence[Any
     conflicting offset histories on disk.
     """
     source = f"from group_partitions where committed_offset is null and {where}"
+    count = fetch_int(connection, f"select count(*) {source}", values)
+    first = put_problems_first(POSITION_PROBLEM, count)
     return {
         "uncommitted": fetch_all(
             connection,
             "select group_name, topic, partition, committed_offset, log_start, log_end, unread, "
             f"unreachable, place, disputed {source} "
-            f"order by group_name, topic, partition limit {LIST_LIMIT}",
+            f"order by {first}group_name, topic, partition limit {LIST_LIMIT}",
             values,
         ),
-        "uncommitted_total": fetch_int(connection, f"select count(*) {source}", values),
+        "uncommitted_total": count,
     }

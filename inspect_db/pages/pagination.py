@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from inspect_db.db.record_reader import SqlConnection
-from inspect_db.pages import JsonObject, fetch_all, fetch_int
+from inspect_db.pages import JsonObject, fetch_all, fetch_int, put_problems_first
 from inspect_db.values import SqlName, from_name
 
 #: Number of rows on one page of a list.
@@ -40,6 +40,7 @@ class Listing:
     ``searched`` is the expression in which the search text is looked for. The first of ``sorts`` is
     the default, and ``key`` orders equal rows. ``filters`` has conditions by name.
     ``counted`` is a table with as many rows as ``source``, which is faster to count than a join.
+    Rows with a ``problem`` come first if the list has several pages, and no ``sort`` was requested.
     """
 
     columns: str
@@ -51,6 +52,7 @@ class Listing:
     where: str = "1"
     size: int = PAGE_SIZE
     counted: str = ""
+    problem: str = ""
 
     def read(
         self, connection: SqlConnection, options: ListOptions, values: Sequence[Any] = ()
@@ -74,16 +76,19 @@ class Listing:
         count = fetch_int(connection, f"select count(*) {counted}", values)
         page_info = locate_page(options.page, count, self.size)
         direction = "desc" if sort.startswith("-") else "asc"
+        has_own_order = bool(options.sort) or not self.problem
+        first = "" if has_own_order else put_problems_first(self.problem, count, self.size)
         return {
             "items": fetch_all(
                 connection,
-                f"select {self.columns} {source} order by {order} {direction} nulls last, "
+                f"select {self.columns} {source} order by {first}{order} {direction} nulls last, "
                 f"{self.key} limit {self.size} offset {page_info['skipped']}",
                 values,
             ),
             "items_total": count,
             **page_info,
             "sort": sort,
+            "problems_first": bool(first),
             "only": options.only,
             "search": from_name(options.text),
         }

@@ -13,14 +13,15 @@ create table _topic_totals ( -- Sums for each row of `topics`.
 
 create table _group_totals ( -- Sums for each row of `consumer_groups`.
     group_name any not null primary key, -- Name of the group.
-    lag integer, -- Number of unread records. If that is unknown, the number of offsets up to the log end. With a lost partition, null instead of 0.
+    lag integer, -- Number of unread records, including unreachable ones. If that is unknown, the number of offsets up to the log end. With a lost partition, null instead of 0.
     bytes integer, -- Estimated size of these records, from the average size in each partition.
     last_activity text, -- The latest commit, registration or tombstone.
     outside integer not null, -- Number of committed offsets that are outside their log.
     unexplained integer not null, -- Number of lost offsets that no deletion of the group explains.
     lost integer not null, -- Number of partitions of the group that should have a log, but have none.
     skipped integer, -- Number of partitions in which the group may have skipped records in its current epoch.
-    has_offsets integer -- 1 if the group has a committed offset.
+    has_offsets integer, -- 1 if the group has a committed offset.
+    damage_ahead integer -- Number of partitions with damage that the group has not passed. A torn tail does not count.
 ) strict, without rowid;
 
 -- The overview sorts these rows too. `load/stalls.sql` fills the table.

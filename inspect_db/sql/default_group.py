@@ -33,7 +33,8 @@ def read_lag_of_other_groups(connection: SqlConnection) -> tuple[SqlName, int | 
         return None
     (lag,) = connection.execute(
         "select cast(max(lag) as integer) from ("
-        "select total(coalesce(unread, lag)) as lag from group_partitions "
+        "select total(coalesce(unread + coalesce(unreachable, 0), lag)) as lag "
+        "from group_partitions "
         "where topic = ? and group_name <> ? group by group_name)",
         (row[0], DEFAULT_GROUP),
     ).fetchone()

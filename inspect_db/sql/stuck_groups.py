@@ -19,7 +19,8 @@ Weak evidence does not *stand out*. That is true of ``uneven``, which a burst ex
 of any stall in a group that is *catching up*: our client works through what it has fetched from one
 partition before it turns to the next.
 
-Time is measured up to the store's last event, and without an outage in which no group committed.
+Time is measured up to the store's last event, and without the time that a restore has undone. An
+outage in which no group committed does not make a wait stand out.
 """
 
 from collections.abc import Mapping
@@ -36,6 +37,7 @@ from inspect_db.sql.commit_pace import COMMIT_INTERVAL, Pace, Period, find_pause
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event
 from inspect_db.sql.result_cache import run_cached
+from inspect_db.sql.undone_time import measure_pause, read_restores, subtract_undone
 from inspect_db.values import SqlName, SqlNumber, SqlValue, from_name
 
 #: A wait or a backlog stands out if it is this many times the usual one.
@@ -148,7 +150,8 @@ class Witness(NamedTuple):
 class Stuck:
     """A silent group, at its partition with most unread records, or a stalled partition.
 
-    Nothing has moved ``since`` a stored time, which was ``seconds`` before the store's last event.
+    Nothing has moved ``since`` a stored time. ``seconds`` is the pause from then to the store's
+    last event, of which a restore may have undone further ``undone_seconds``.
     If the wait is longer than usual, but not by far, it does not stand out.
     """
 
@@ -159,6 +162,7 @@ class Stuck:
     unread: int
     since: str
     seconds: float
+    undone_seconds: float
     usual_seconds: float | None
     witness: Witness | None
     is_catching_up: bool
@@ -239,6 +243,7 @@ class _Judge:
     def __init__(self, connection: SqlConnection, now: float) -> None:
         self._connection = connection
         self._now = now
+        self._restores = run_cached(read_restores, connection)
         self._leaders: dict[tuple[SqlName, SqlNumber], list[History]] = {}
         # A store that is only seconds old, such as that of a test, has no long waits.
         ((began,),) = connection.execute(
@@ -275,7 +280,7 @@ class _Judge:
         if not waits:
             return None
         clocks = self._select_clocks(start)
-        usual = _find_usual_pause(pace, clocks)
+        usual = self._find_usual_pause(pace, clocks)
         evidence, stands_out = self._weigh(waits, usual, clocks)
         if not (stands_out or is_silent):
             evidence, stands_out = ("uneven" if self._is_uneven(position, step) else None), False
@@ -283,7 +288,7 @@ class _Judge:
             return None
         is_catching_up = not is_silent and self._is_catching_up(position, witness)
         proof = witness if evidence == "proven" else None
-        seconds = self._now - start
+        seconds = measure_pause(Period(start, self._now), self._restores)
         return Stuck(
             position,
             is_silent,
@@ -292,6 +297,7 @@ class _Judge:
             unread,
             since,
             seconds,
+            self._now - start - seconds,
             usual,
             proof,
             is_catching_up,
@@ -304,10 +310,23 @@ class _Judge:
         usual = COMMIT_INTERVAL if usual is None else usual
         for factor in (_FACTOR, 1):
             for evidence, start in waits.items():
-                seconds = _subtract_outage(Period(start, self._now), clocks)
+                seconds = self._measure_own_pause(Period(start, self._now), clocks)
                 if seconds > max(factor * usual, self.min_seconds):
                     return evidence, factor == _FACTOR
         return None, False
+
+    def _measure_own_pause(self, period: Period, clocks: list[History]) -> float:
+        """Return the seconds of a period that neither a restore nor an outage explains."""
+        return sum(_subtract_outage(it, clocks) for it in subtract_undone(period, self._restores))
+
+    def _find_usual_pause(self, pace: Pace | None, clocks: list[History]) -> float | None:
+        """Return the longest recent pause of an offset. A single outage makes no pause usual."""
+        if not (pace and pace.pauses):
+            return None
+        longest, *others = pace.pauses
+        # Groups that commit in step make short pauses together, which are no outage.
+        own = max(self._measure_own_pause(longest, clocks), min(longest.seconds, COMMIT_INTERVAL))
+        return max([own, *(measure_pause(pause, self._restores) for pause in others[:1])])
 
     def _is_catching_up(self, stalled: Position, witness: Witness | None) -> bool:
         """Was the group's last commit part of the work on a backlog in another partition?"""
@@ -396,16 +415,6 @@ class _Judge:
 
 def _read_rows(connection: SqlConnection, sql: str, *values: SqlValue) -> list[Any]:
     return list(connection.execute(sql, values))
-
-
-def _find_usual_pause(pace: Pace | None, clocks: list[History]) -> float | None:
-    """Return the longest recent pause of an offset. A single outage does not make a pause usual."""
-    if not (pace and pace.pauses):
-        return None
-    longest, *others = pace.pauses
-    # Groups that commit in step make short pauses together, which are no outage.
-    remainder = max(_subtract_outage(longest, clocks), min(longest.seconds, COMMIT_INTERVAL))
-    return max([remainder, *(pause.seconds for pause in others[:1])])
 
 
 def _subtract_outage(period: Period, clocks: list[History]) -> float:

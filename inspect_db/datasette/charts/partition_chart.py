@@ -3,7 +3,7 @@
 The diagram is stretched to the width of the page, which would distort text. So it contains only
 shapes, and the page explains them. The style sheet sets the colour of each class of shapes.
 
-Each segment is a bar. Missing and damaged offsets are marked over the full height of the diagram,
+Each segment is a bar. Missing, damaged and corrupt offsets are marked over the full height,
 and unreachable records are hatched. Overlapping segments are drawn in separate rows. A segment with
 a wrong name is drawn twice: at the offset in its name, and in a lower row at the offsets of its
 records. Adjacent segments that are too narrow are drawn as one bar.
@@ -212,7 +212,7 @@ def _draw_damage(
             continue  # the previous shape would hide this one
         last_kind, last_stop = kind, stop
         top, tall = (_TOP + 2, _ROW_HEIGHT - 4) if kind == "unreachable" else (0, height)
-        yield _draw_box(kind, start, stop, top, tall)
+        yield _draw_box("damaged" if kind == "corrupt" else kind, start, stop, top, tall)
 
 
 def _draw_overlaps(

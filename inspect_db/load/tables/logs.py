@@ -19,6 +19,7 @@ from typing import Final
 from cursus import layout
 from cursus.catalogue.findings import Finding
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.replay.changed_records import RECORD_CHANGED, find_changed_frames
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.checkpoints import check_hwm
 from cursus.replay.checks.segments import CheckedLog
@@ -140,12 +141,12 @@ class LogOffsets:
 def compute_log_offsets(
     evidence: Evidence, plan: Plan, summaries: Mapping[str, Summary]
 ) -> LogOffsets:
-    """Find the missing, unreachable and damaged offsets of each partition.
+    """Find the missing, unreachable, damaged and corrupt offsets of each partition.
 
     ``summaries`` maps the path of each segment to its summary.
 
-    An offset is *missing* if no file has it, *unreachable* if its record follows damage, and
-    *damaged* if its own bytes cannot be decoded.
+    An offset is *missing* if no file has it, *unreachable* if its record follows damage,
+    *damaged* if its own bytes cannot be decoded, and *corrupt* if they do not match their checksum.
     """
     logs = LogOffsets()
     for key, partition in plan.partitions.items():
@@ -160,8 +161,25 @@ def compute_log_offsets(
             live,
             starts_at_zero=_starts_at_zero(log, plan.manifest.by_name.get(log.topic)),
             hwm=hwm.written,
+            changed=_list_changed_offsets(evidence, log),
         )
     return logs
+
+
+def _list_changed_offsets(evidence: Evidence, log: CheckedLog) -> set[int]:
+    """Return the offsets of all records that do not match their checksums."""
+    offsets = set(log.changed_offsets)
+    # Findings name only the first changed records of a file, so such a file is read again.
+    abridged = {
+        item.path
+        for item in log.findings
+        if item.code == RECORD_CHANGED and "repeated" in item.detail
+    }
+    for scan in log.segments:
+        if scan.segment.path in abridged:
+            _, frames = find_changed_frames(evidence, scan.segment)
+            offsets.update(frame.offset for frame in frames)
+    return offsets
 
 
 def _starts_at_zero(log: CheckedLog, definition: TopicDefinition | None) -> bool:
@@ -227,7 +245,7 @@ def _partition_row(
         "live_records": reachable,
         "unreachable_records": sum(summaries[path].records for path in paths) - reachable,
         "missing_offsets": offsets.count("missing"),
-        "damaged_offsets": offsets.count("damaged"),
+        "damaged_offsets": offsets.count("damaged") + offsets.count("corrupt"),
         # The byte at which a starting broker truncates a torn tail.
         "cut_position": log.torn_tail.position if log.torn_tail else None,
         "readable": log.readable,

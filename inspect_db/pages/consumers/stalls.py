@@ -20,6 +20,7 @@ from inspect_db.pages import (
     fetch_int,
     read_if_available,
 )
+from inspect_db.sql import restores
 from inspect_db.sql.catalogue import named_queries, require_group_filter
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.stuck_groups import Stuck, find_stuck_groups
@@ -34,6 +35,7 @@ TABLES: Final = (
     "group_lives",
     "transactions",
     "build",
+    *restores.TABLES,
 )
 _OVERVIEW_ROWS: Final = 3
 _KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all")
@@ -121,6 +123,7 @@ def _describe(item: Stuck) -> JsonObject:
         "since": item.since,
         "at_least": not item.is_silent and bool(position.at_least),
         "seconds": round(item.seconds, 3),
+        "undone_seconds": round(item.undone_seconds, 3),
         "duration": format_duration(item.seconds),
         "usual_seconds": None if usual is None else round(usual, 3),
         "usual_duration": None if usual is None else format_duration(usual),

@@ -40,7 +40,7 @@ _TORN_CODES: Final = ", ".join(f"'{code}'" for code in sorted(codes_with(Trait.T
 #: One row for each log with lost offsets or with a finding about damage. ``torn`` is 1 if the only
 #: damage is an interrupted write, and ``logs`` is the number of all such logs. Orphans (directories
 #: that the manifest does not declare) come last, because they must not hide the damage of a live
-#: log.
+#: log. Neither must a torn tail.
 _DAMAGED_LOGS: Final = f"""
 select topic, partition, min(finding_id) as finding_id, count(*) over () as logs,
     coalesce(min(torn), 0) as torn,
@@ -53,7 +53,7 @@ from (
     where p.kind = 'segment_log' and f.code in ({_DAMAGE_CODES}, {_TORN_CODES})
 ) as signs
 group by topic, partition
-order by undeclared, topic, partition
+order by undeclared, torn, topic, partition
 limit {LIST_LIMIT}
 """
 

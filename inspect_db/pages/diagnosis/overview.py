@@ -28,13 +28,16 @@ from inspect_db.pages import (
     fetch_int,
     fetch_one,
     list_findings_where,
+    put_problems_first,
     read_if_available,
     read_partial_note,
 )
 from inspect_db.pages.consumers.groups import GROUPS, list_groups, list_historical_groups
+from inspect_db.pages.consumers.problems import HAS_PROBLEM
 from inspect_db.pages.diagnosis import findings, incidents
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.storage.inventory import HAS_MANIFEST_REPORT, list_strays
+from inspect_db.pages.storage.problems import TOPIC_PROBLEM
 from inspect_db.pages.storage.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
@@ -58,7 +61,7 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         impact, way_out   the affected records, and the recovery steps for the operator
         way_out_with_offsets   those steps with ``recover --commit-offsets``, if they differ
         steps, actions    the phases of a broker's startup, and the files that it would change
-        findings          the individual problems; ``first_cause`` is the one that stops a broker
+        findings          the individual problems; ``first_cause`` decides the verdict
         topics, groups    the first rows of each list, with the full count in ``*_total``
 
     The build has stored the incidents, the impact and the recovery steps as one *assessment*.
@@ -77,6 +80,8 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
     is_partial = coverage_of(connection) is not None
     assessment = read_assessment(connection)
     release = read_release(connection)
+    lagging = replace(GROUPS, where=f"s.lag > 0 and not {UNUSED_DEFAULT_GROUP}")
+    most_lag = read_if_available(lambda: _read_top_rows(connection, lagging))
     return {
         **read_partial_note(connection),
         "build": build,
@@ -108,10 +113,9 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
             else _count_totals(connection)
         ),
         "largest_topics": read_if_available(lambda: _read_top_rows(connection, TOPICS)),
-        "most_lag": read_if_available(
-            lambda: _read_top_rows(
-                connection, replace(GROUPS, where=f"s.lag > 0 and not {UNUSED_DEFAULT_GROUP}")
-            )
+        "most_lag": most_lag,
+        "why_lag_is_unknown": (
+            _explain_unknown_lag(connection) if most_lag and not most_lag["items"] else None
         ),
         # Groups that are stored only in the format of an older broker.
         **list_historical_groups(connection),
@@ -215,7 +219,9 @@ def _read_list_or_nulls(key: str, read: Callable[[], JsonObject]) -> JsonObject:
 
 
 def _read_top_rows(connection: SqlConnection, listing: Listing) -> JsonObject:
-    return _keep_items(replace(listing, size=_TOP_ROWS).read(connection, ListOptions()))
+    # The heading promises the largest, and the overview has its own lists of problems.
+    top = replace(listing, size=_TOP_ROWS, problem="")
+    return _keep_items(top.read(connection, ListOptions()))
 
 
 def _keep_items(page: JsonObject) -> JsonObject:
@@ -245,19 +251,39 @@ def _read_first_cause(connection: SqlConnection) -> JsonObject | None:
     )
 
 
+def _explain_unknown_lag(connection: SqlConnection) -> str | None:
+    """Say why a group can be behind although no lag is known, or return ``None`` if none can."""
+    sql = f"""
+    select max(s.lost or s.damage_ahead), max(g.doubt is not null or g.disputed),
+        max(g.state = 'live' and s.lag is null and s.has_offsets), max(s.outside)
+    from consumer_groups as g cross join _group_totals as s using (group_name)
+    where not {UNUSED_DEFAULT_GROUP}
+    """
+    is_damaged, is_doubtful, is_uncounted, is_outside = connection.execute(sql).fetchone()
+    if is_damaged:
+        return "logs that groups read are damaged or missing"
+    if is_doubtful or are_groups_recovered(connection) is False:
+        return "the committed offsets are damaged or in doubt"
+    if is_outside:
+        return "a committed offset is outside its log"
+    return "the input lacks the logs that a group reads" if is_uncounted else None
+
+
 def _list_topics(connection: SqlConnection) -> JsonObject:
     damaged = "(select count(distinct d.partition) from damage as d where d.topic = t.topic)"
     if (coverage := coverage_of(connection)) and "damage" not in coverage.tables:
         damaged = "null"
+    count = fetch_int(connection, "select count(*) from topics")
+    first = put_problems_first(TOPIC_PROBLEM, count)
     return {
         "topics": fetch_all(
             connection,
             "select t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
             "t.cleanup_policy, (select sum(live_records) from partitions as p "
             f"where p.topic = t.topic) as live_records, {damaged} as damaged "
-            f"from topics as t order by t.topic limit {LIST_LIMIT}",
+            f"from topics as t order by {first}t.topic limit {LIST_LIMIT}",
         ),
-        "topics_total": fetch_int(connection, "select count(*) from topics"),
+        "topics_total": count,
     }
 
 
@@ -266,14 +292,17 @@ def _list_groups(connection: SqlConnection) -> JsonObject:
 
     A group is ``disputed`` if the directory has two different histories of its offsets.
     """
+    count = fetch_int(connection, "select count(*) from consumer_groups")
+    first = put_problems_first(HAS_PROBLEM, count)
     return {
         "groups": fetch_all(
             connection,
             "select g.group_name, g.state, g.topic, g.epoch, g.partition_count, g.disputed, "
             "(select count(*) from committed_offsets as c where c.group_name = g.group_name) "
             "as committed_partitions from consumer_groups as g "
-            f"order by g.group_name limit {LIST_LIMIT}",
+            "left join _group_totals as s using (group_name) "
+            f"order by {first}g.group_name limit {LIST_LIMIT}",
         ),
-        "groups_total": fetch_int(connection, "select count(*) from consumer_groups"),
+        "groups_total": count,
         "recovered": are_groups_recovered(connection),
     }

@@ -31,13 +31,20 @@ from inspect_db.pages import (
     is_built_from_reports,
     is_manifest_missing,
     list_findings_where,
+    put_problems_first,
     read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
+from inspect_db.pages.storage.problems import (
+    PARTITION_HAS_ERRORS,
+    PARTITION_PROBLEM,
+    SEGMENT_HAS_ERRORS,
+    SEGMENT_PROBLEM,
+    TORN_TAIL,
+)
 from inspect_db.pages.storage.topics import (
     LAST_ACTIVITY,
     TOPICS,
-    TORN_TAIL,
     list_missing_partitions,
     read_directory_epoch,
 )
@@ -101,10 +108,11 @@ class Segment(msgspec.Struct):
     ends: str | None
     seam: str | None
     control_records: int | None
+    has_errors: int
 
 
 class Partition(msgspec.Struct):
-    """A partition with its newest ``segments``.
+    """A partition with some of its ``segments``: those with problems, and then the newest.
 
     ``data_records`` excludes transaction markers. ``torn_tail`` is 1 if the only damage is an
     unfinished last record.
@@ -122,7 +130,11 @@ class Partition(msgspec.Struct):
     data_records: int | None
     unreachable_data_records: int | None
     bytes: int
+    readable: int | None
+    has_errors: int
+    problem: int
     segments: list[Segment] = []
+    segments_with_problems: int = 0
 
 
 class _TopicTotals(msgspec.Struct):
@@ -149,15 +161,17 @@ class _TopicTotals(msgspec.Struct):
 
 
 class Topic(_TopicTotals):
-    """A row of ``TOPICS``, with its first partitions (``parts``) and the first ``missing`` ones."""
+    """A row of ``TOPICS``, with some partitions (``parts``) and the first ``missing`` ones."""
 
     cleanup_policy: str | None
     groups: int
     lag: int | None
     damaged: int
+    has_errors: int
     torn_tail: int
     parts: list[Partition] = []
     parts_total: int = 0
+    parts_with_problems: int = 0
     missing: list[int] = []
     directory_epoch: int | None = None
 
@@ -189,7 +203,7 @@ class Directory(_TopicTotals):
 def list_inventory(
     connection: SqlConnection, options: ListOptions, *, may_list_files: bool = True
 ) -> JsonObject:
-    """A page of topics, each with its first partitions and their newest segments.
+    """A page of topics, each with some partitions and segments. Those with problems come first.
 
     ``outgrown`` lists the topics with undeclared partitions, which can be on any page.
     """
@@ -197,10 +211,12 @@ def list_inventory(
     topics = [Topic(**row) for row in listing["items"]]
     for topic in topics:
         name = to_sql_name(topic.topic)
-        topic.parts = _list_partitions(connection, name)
-        topic.parts_total = fetch_int(
-            connection, "select count(*) from partitions where topic = ?", (name,)
-        )
+        topic.parts_total, topic.parts_with_problems = connection.execute(
+            f"select count(*), count(*) filter (where {PARTITION_PROBLEM}) "
+            "from partitions as p where topic = ?",
+            (name,),
+        ).fetchone()
+        topic.parts = _list_partitions(connection, name, topic.parts_total)
         topic.directory_epoch = read_directory_epoch(
             connection, name, may_list_files=may_list_files
         )
@@ -227,26 +243,32 @@ _AVAILABLE_REPORTS: Final = (
 )
 
 
-def _list_partitions(connection: SqlConnection, topic: SqlName) -> list[Partition]:
-    """List the first partitions of a topic, each with its newest segments."""
+def _list_partitions(connection: SqlConnection, topic: SqlName, count: int) -> list[Partition]:
+    """List some of the ``count`` partitions of a topic, each with some of its segments."""
+    first = put_problems_first("problem", count, _MAX_PARTITIONS)
     partitions = fetch_rows(
         connection,
         Partition,
         f"(select *, live_segments + deleted_segments as segments_total, {TORN_TAIL} as torn_tail, "
+        f"{PARTITION_HAS_ERRORS} as has_errors, {PARTITION_PROBLEM} as problem, "
         "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p) "
-        f"where topic = ? order by partition limit {_MAX_PARTITIONS}",
+        f"where topic = ? order by {first}partition limit {_MAX_PARTITIONS}",
         (topic,),
     )
     for partition in partitions:
-        partition.segments = fetch_rows(
-            connection,
-            Segment,
-            "(select *, records - reachable_records as unreachable_records from segments) "
-            "where topic = ? and partition = ? "
-            f"order by base_offset desc limit {_MAX_SEGMENTS}",
-            (topic, to_sql_number(partition.partition)),
-        )[::-1]
+        key = topic, to_sql_number(partition.partition)
+        source = (
+            "(select *, records - reachable_records as unreachable_records, "
+            f"{SEGMENT_HAS_ERRORS} as has_errors, {SEGMENT_PROBLEM} as problem from segments as s) "
+            "where topic = ? and partition = ?"
+        )
+        chosen = f"{source} order by problem desc, base_offset desc limit {_MAX_SEGMENTS}"
+        segments = fetch_rows(connection, Segment, chosen, key)
+        partition.segments = sorted(segments, key=lambda item: item.base_offset)
+        if partition.problem:
+            sql = f"select count(*) from {source} and problem"
+            partition.segments_with_problems = fetch_int(connection, sql, key)
     return partitions
 
 

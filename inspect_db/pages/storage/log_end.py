@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject
 from inspect_db.pages.storage.behind_leader import format_seconds
-from inspect_db.pages.storage.undone_spans import subtract_undone
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.last_event import read_plausible_period
+from inspect_db.sql.undone_time import subtract_undone
 from inspect_db.values import SqlName, to_sql_number
 
 #: Maximum number of steps of the line, and of searches for them. A wide topic gets fewer steps.

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from inspect_db.pages import JsonObject
 from inspect_db.pages.storage.behind_leader import format_seconds
 from inspect_db.pages.storage.log_end import LogEnd, select_unusual
-from inspect_db.pages.storage.undone_spans import measure_pause, subtract_undone
 from inspect_db.pages.stretch import Stretch
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
+from inspect_db.sql.undone_time import measure_pause, subtract_undone
 
 #: A group with more similar pauses than this works in batches.
 _MAX_PER_LINE: Final = 3

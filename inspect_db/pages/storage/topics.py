@@ -21,6 +21,7 @@ from cursus import layout
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
+    POSITION_PROBLEM,
     JsonObject,
     decode_stored,
     fetch_all,
@@ -28,10 +29,22 @@ from inspect_db.pages import (
     fetch_one,
     list_findings_where,
     list_uncommitted,
+    put_problems_first,
     read_if_available,
     read_partial_note,
 )
+from inspect_db.pages.consumers.problems import HAS_PROBLEM
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
+from inspect_db.pages.storage.problems import (
+    DAMAGED_PARTITIONS,
+    PARTITION_HAS_ERRORS,
+    PARTITION_PROBLEM,
+    SEGMENT_HAS_ERRORS,
+    SEGMENT_PROBLEM,
+    TOPIC_HAS_ERRORS,
+    TOPIC_PROBLEM,
+    TORN_TAIL,
+)
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.default_group import read_lag_of_other_groups
@@ -40,16 +53,6 @@ from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: Maximum number of partitions or segments on one page.
 ROWS_PER_PAGE: Final = 100
-#: The only damage of a partition is an unfinished last record that was never acknowledged.
-#: ``cut_position`` is the byte at which a broker would truncate the last segment at startup.
-TORN_TAIL: Final = (
-    "(cut_position is not null and damaged_offsets = 1 and readable and not missing_offsets "
-    "and not unreachable_records and coalesce(hwm_checkpoint, 0) <= log_end)"
-)
-_DAMAGED_PARTITIONS: Final = (
-    "from partitions as p where p.topic = t.topic "
-    "and (p.damaged_offsets or p.missing_offsets or p.unreachable_records or not p.readable)"
-)
 #: The columns of a partition. ``hwm_checkpoint`` is the high watermark on disk, and
 #: ``hwm_effective`` the one after startup.
 _PARTITION: Final = (
@@ -84,8 +87,8 @@ TOPICS: Final = Listing(
     "t.missing_partitions, t.undeclared_partitions, "
     "t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
     f"s.bytes, s.records, s.data_records, s.groups, s.lag, {LAST_ACTIVITY} as last_activity, "
-    f"exists (select 1 {_DAMAGED_PARTITIONS}) as damaged, "
-    f"(select coalesce(min({TORN_TAIL}), 0) {_DAMAGED_PARTITIONS}) as torn_tail",
+    f"exists (select 1 {DAMAGED_PARTITIONS}) as damaged, {TOPIC_HAS_ERRORS} as has_errors, "
+    f"(select coalesce(min({TORN_TAIL}), 0) {DAMAGED_PARTITIONS}) as torn_tail",
     "topics as t join _topic_totals as s using (topic)",
     searched="t.topic",
     key="t.topic",
@@ -101,7 +104,9 @@ TOPICS: Final = Listing(
         "behind": "s.lag > 0",
         "undeclared": "t.declared = 0",
         "incomplete": "t.missing_partitions > 0",
+        "troubled": TOPIC_PROBLEM,
     },
+    problem=TOPIC_PROBLEM,
 )
 
 
@@ -169,12 +174,14 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
             definition[key] = json.loads(definition[key])
     count = fetch_int(connection, "select count(*) from partitions where topic = ?", (name,))
     page_info = locate_page(page, count, ROWS_PER_PAGE)
+    first = put_problems_first(PARTITION_PROBLEM, count, ROWS_PER_PAGE)
     partitions = fetch_all(
         connection,
-        f"select {_PARTITION}, {TORN_TAIL} as torn_tail, "
+        f"select {_PARTITION}, {TORN_TAIL} as torn_tail, {PARTITION_HAS_ERRORS} as has_errors, "
         "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
-        f"where topic = ? order by partition limit {ROWS_PER_PAGE} offset {page_info['skipped']}",
+        f"where topic = ? order by {first}partition "
+        f"limit {ROWS_PER_PAGE} offset {page_info['skipped']}",
         (name,),
     )
     if (
@@ -257,17 +264,17 @@ def list_missing_partitions(connection: SqlConnection, topic: SqlName) -> list[i
 
 def _list_groups(connection: SqlConnection, name: SqlName) -> JsonObject:
     """List the groups of a topic. ``lost`` counts a group's partitions whose log is missing."""
+    count = fetch_int(connection, "select count(*) from consumer_groups where topic = ?", (name,))
+    first = put_problems_first(f"iif({HAS_PROBLEM}, 2, lag > 0)", count)
     return {
         "groups": fetch_all(
             connection,
-            "select group_name, state, epoch, partition_count, lag, last_activity, lost "
-            "from consumer_groups left join _group_totals using (group_name) "
-            f"where topic = ? order by group_name limit {LIST_LIMIT}",
+            "select group_name, state, epoch, partition_count, lag, last_activity, lost, "
+            "damage_ahead from consumer_groups as g left join _group_totals as s "
+            f"using (group_name) where topic = ? order by {first}group_name limit {LIST_LIMIT}",
             (name,),
         ),
-        "groups_total": fetch_int(
-            connection, "select count(*) from consumer_groups where topic = ?", (name,)
-        ),
+        "groups_total": count,
     }
 
 
@@ -305,6 +312,7 @@ def describe_partition(
         connection, f"select count(*) from segments as s where {where}", topic_partition
     )
     page_info = locate_page(page, count, ROWS_PER_PAGE)
+    first = put_problems_first(SEGMENT_PROBLEM, count, ROWS_PER_PAGE)
     return {
         **summary,
         "topic": from_name(name),
@@ -312,10 +320,10 @@ def describe_partition(
             connection,
             "select s.file_id, f.path, s.base_offset, s.state, s.active, s.compacted, s.size, "
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
-            "s.control_records, "
+            f"s.control_records, {SEGMENT_HAS_ERRORS} as has_errors, "
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
             f"from segments as s join files as f on f.file_id = s.file_id where {where} "
-            f"order by s.state desc, s.base_offset "
+            f"order by {first}s.state desc, s.base_offset "
             f"limit {ROWS_PER_PAGE} offset {page_info['skipped']}",
             topic_partition,
         ),
@@ -371,14 +379,16 @@ def _list_committed(
     ``disputed`` is 1 if the group has two conflicting offset histories on disk.
     """
     source = "from committed_offsets where topic = ? and partition = ?"
+    count = fetch_int(connection, f"select count(*) {source}", topic_partition)
+    first = put_problems_first(POSITION_PROBLEM, count)
     return {
         "committed": fetch_all(
             connection,
             f"select group_name, committed_offset, unread, unreachable, place, disputed {source} "
-            f"order by committed_offset limit {LIST_LIMIT}",
+            f"order by {first}committed_offset limit {LIST_LIMIT}",
             topic_partition,
         ),
-        "committed_total": fetch_int(connection, f"select count(*) {source}", topic_partition),
+        "committed_total": count,
         **list_uncommitted(connection, "topic = ? and partition = ?", topic_partition),
     }
 

@@ -112,7 +112,7 @@ def test_a_group_is_not_silent_for_the_undone_time(tmp_path):
         store.work([50], "mail")
     site = serve(store, (20, 50))
     assert read_labels(site.page(f"{HOME}/group/billing")) == ["undone by a restore"]
-    assert not re.search("last commit [^<]* earlier", site.page(f"{HOME}/topic/orders"))
+    assert not re.search("no commit for", site.page(f"{HOME}/topic/orders"))
 
 
 def test_the_wait_of_a_stuck_group_leaves_out_the_undone_time(site):

@@ -138,7 +138,7 @@ def test_a_silent_line_goes_on_flat_to_the_last_event(site):
         "silence": "M89.74 80H98",
         "final": "M89.74 80h0",
     }
-    assert re.findall("last commit [^<]* earlier", page) == ["last commit 86 s earlier"]
+    assert re.findall(">(no commit for [^<]*)", page) == ["no commit for 86 s"]
     assert "1 warehouse 86 s earlier 80 20" in words(page)
     assert "unused silent none on disk – 100" in words(page)
     assert "no longer on disk" not in page.partition("<h2>Partitions")[0]
@@ -237,9 +237,10 @@ def test_a_sum_can_exceed_64_bits(site):
     assert "36,893,488,147,419,103,230" in site.page("/-/cursus/a/topic/huge")
 
 
-def test_of_many_groups_those_with_the_highest_lag_are_drawn(site):
+def test_of_many_groups_those_with_problems_and_the_highest_lag_are_drawn(site):
     page = site.page("/-/cursus/a/topic/crowd")
-    assert sorted(re.findall(r"<title>\d+ (g\d+)<", page)) == [f"g{n:02}" for n in range(50)]
+    drawn = [*range(26), *range(31, 55)]  # from g31 on, the offsets are beyond the log end
+    assert sorted(re.findall(r"<title>\d+ (g\d+)<", page)) == [f"g{n:02}" for n in drawn]
     assert "50 of 55 groups are shown" in page
     labels = re.findall(r'<text class="name" x="32" y="([\d.]+)"[^>]*>(\w+)', page)
     assert [name for _, name in labels] == ["g06", "g05", "g04", "g03", "g02", "g01", "g00"]
@@ -258,8 +259,8 @@ def test_a_hostile_name_stays_text(site):
 def test_the_chart_of_a_group_ends_at_the_last_event(site):
     page = site.page("/-/cursus/a/group/warehouse")
     assert re.findall(r'class="silence s\d" d="M([\d.]+) [\d.]+H98"', page) == ["89.74", "89.74"]
-    assert "last commit 86 s before the last event" in page
-    assert "before the last event</text>" not in site.page("/-/cursus/a/group/fraud")
+    assert "no commit for 86 s" in page
+    assert "no commit for" not in site.page("/-/cursus/a/group/fraud")
     # The long silence of this group is no reason to draw the commits without times.
     assert re.search('x="88.40%"[^>]*>00:15<', site.page("/-/cursus/a/group/done"))
 
@@ -278,7 +279,7 @@ def test_a_user_without_the_transactions_still_gets_the_chart_of_a_group(databas
     rules = {"databases": {"a": {"tables": {"transactions": {"allow": False}}}}}
     page = Site({"a": database}, metadata=rules).page("/-/cursus/a/group/warehouse")
     assert 'class="chart"' in page
-    assert "before the last event</text>" not in page
+    assert "no commit for" not in page
 
 
 def test_truncations_and_the_epochs_of_groups_are_marked(tmp_path):

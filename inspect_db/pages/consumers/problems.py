@@ -1,0 +1,11 @@
+"""Say in SQL which groups have a problem, so that every list marks and prefers the same ones."""
+
+from typing import Final
+
+from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
+
+#: ``g`` is the table ``consumer_groups``, and ``s`` is ``_group_totals``.
+HAS_PROBLEM: Final = (
+    "g.disputed or g.state = 'conflict' or s.outside or s.unexplained or s.lost or s.skipped "
+    f"or s.damage_ahead and not {UNUSED_DEFAULT_GROUP}"
+)

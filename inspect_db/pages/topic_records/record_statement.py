@@ -181,11 +181,15 @@ def write_statement(
     ]
     conditions = wanted.list_payload_conditions()
     write_source = _write_reversed_source if wanted.newest else _write_source
+    source = indent(write_source(log, wanted.list_row_conditions(), log.times.conditions), "    ")
+    listed = f"with {LISTED} as (\n    select {', '.join([*_COLUMNS, *time_column])}"
+    if not (reads_files or log.has_whole_payloads or conditions or wanted.fields or wanted.paths):
+        # A statement fails if it names a payload that is absent, and this list needs none.
+        return f"{listed}\n{source}\n)\nselect * from {LISTED}"
     lines = [
-        f"with {LISTED} as (",
-        f"    select {', '.join([*_COLUMNS, *time_column])},",
+        f"{listed},",
         f"        {content} as content",
-        indent(write_source(log, wanted.list_row_conditions(), log.times.conditions), "    "),
+        source,
         *(["    limit -1 offset 0 -- makes SQLite read each payload only once"] * reads_files),
         "),",
         "decoded as (",

@@ -272,7 +272,7 @@ def test_records_without_a_whole_payload_are_counted(site, database, filters, ex
     document = site.json(address(database, "clicks", **filters))
     assert (places(document), document["unsearched"]) == (expected, unsearched)
     assert document["notes"][0].startswith(f"{unsearched} records could not be searched")
-    assert [tuple(row[:2]) for row in site.rows(database, document["sql"])] == expected
+    assert "--evidence" in site.refusal(database, document["sql"])
     assert "No record matches" not in site.page(address(database, "clicks", "", **filters))
 
 

@@ -20,7 +20,8 @@ _IS_EQUAL: Final = """exists (
       select 1 from (
         select substr(number, 1, instr(number, 'e') - 1) as mantissa,
           cast(substr(number, instr(number, 'e') + 1) as integer) as exponent
-        from (select lower({spelling}) || 'e' as number)
+        from (select lower({spelling}) || 'e' as number limit 1 offset 0)
+        limit 1 offset 0 -- makes SQLite compute each part only once
       )
       where {tests}
     )"""

@@ -135,10 +135,10 @@ class RecordFilter:
             kind = _select_field(self.shape_path if test.endswith("_path") else name, "type")
             has = test.startswith("has")
             conditions += [f"{kind} is not null"] if has else [f"{kind} is null", _IS_WHOLE]
-        if self.value is not None:  # before the text, which takes longer to test
-            conditions.append(_match_value(self.compared_path, self.value))
         if self.text is not None:
             conditions.append(_match_text(self.text))
+        if self.value is not None:
+            conditions.append(_match_value(self.compared_path, self.value))
         return conditions
 
     @property

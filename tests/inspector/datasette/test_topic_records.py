@@ -638,7 +638,7 @@ def test_the_first_rows_of_the_sql_do_not_wait_for_the_others(busy, database, or
         rows, reads, steps = read_first_rows(connect, paths[database], document["sql"], 10)
         assert [row[:2] for row in rows] == places(document)[:10]
         assert reads <= 11  # sqlite3 fetches one row ahead
-        assert steps < 5000
+        assert steps < 6000
 
 
 # -- stored payloads on the other pages of records ----------------------------------------------

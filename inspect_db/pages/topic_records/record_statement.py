@@ -16,15 +16,15 @@ from dataclasses import dataclass
 from textwrap import indent
 from typing import Final, Literal
 
-from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.records.time_filter import RUNS_BY_SECOND
 from inspect_db.pages.topic_records.exact_numbers import NUMBER, write_equality
 from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.literals import avoid_escapes, can_spell, quote_value
 from inspect_db.sql.scope import LISTED
-from inspect_db.values import SqlName, SqlNumber, name_bytes, to_sql_name
+from inspect_db.values import SqlName, to_sql_name
 
 NOT_JSON: Final = "not_json"
 _COLUMNS: Final = ("partition", "record_offset", "key", "producer", "payload_bytes")
@@ -121,7 +121,9 @@ class RecordFilter:
     def list_row_conditions(self) -> list[str]:
         """The conditions that need no payload."""
         values = {"key": self.key, "producer": self.producer}
-        return [f"{name} = {_quote(value)}" for name, value in values.items() if value is not None]
+        return [
+            f"{name} = {quote_value(value)}" for name, value in values.items() if value is not None
+        ]
 
     def list_payload_conditions(self) -> list[str]:
         """The conditions on ``content``, ``payload`` and ``json``."""
@@ -269,7 +271,7 @@ def _write_reversed_source(log: TopicLog, conditions: list[str], time_conditions
 
 def _list_place_conditions(log: TopicLog) -> list[str]:
     values = {"topic": log.topic, "partition": log.partition}
-    return [f"{name} = {_quote(value)}" for name, value in values.items() if value is not None]
+    return [f"{name} = {quote_value(value)}" for name, value in values.items() if value is not None]
 
 
 def _write_where(conditions: list[str]) -> str:
@@ -294,8 +296,8 @@ def _select_content(log: TopicLog) -> tuple[str, bool]:
 def _match_text(text: SqlName) -> str:
     """The condition of the query ``payload_search``, which also finds what JSON has escaped."""
     condition = named_queries()["payload_search"].fragment
-    condition = _avoid_escapes(indent(condition, "    "))
-    return f"(\n{condition.replace(':text', _quote(text))}\n  )"
+    condition = avoid_escapes(indent(condition, "    "))
+    return f"(\n{condition.replace(':text', quote_value(text))}\n  )"
 
 
 def _match_value(path: FieldPath, value: SqlName) -> str:
@@ -303,9 +305,9 @@ def _match_value(path: FieldPath, value: SqlName) -> str:
     kind, actual = _select_field(path, "type"), _select_field(path, "value")
     tests = [f"{kind} = 'text' and {actual} = {_quote_as_text(value)}"]
     if (string := _unquote(value)) is not None:  # as a column shows it
-        tests.append(f"{kind} = 'text' and {actual} = {_quote(string)}")
+        tests.append(f"{kind} = 'text' and {actual} = {quote_value(string)}")
     elif value in {"true", "false", "null"}:
-        tests.append(f"{kind} = {_quote(value)}")
+        tests.append(f"{kind} = {quote_value(value)}")
     elif isinstance(value, str) and NUMBER.fullmatch(value):
         is_equal = write_equality(actual, _select_field(path, "spelling"), value)
         tests.append(f"{kind} in ({_TYPES['number']}) and {is_equal}")
@@ -316,33 +318,20 @@ def _unquote(value: SqlName) -> str | None:
     return value[1:-1] if isinstance(value, str) and re.fullmatch('(?s)".*"', value) else None
 
 
-def _avoid_escapes(sql: str) -> str:
-    """Spell the backslashes that begin a string of ``sql`` as ``char(92)``.
-
-    The SQL page takes a string with an escape for a pasted name, and looks for it in all records.
-    """
-
-    def respell(string: re.Match[str]) -> str:
-        backslashes = f"char({', '.join(['92'] * len(string[1]))})"
-        return f"{backslashes} || '{string[2]}'" if string[2] else backslashes
-
-    return re.sub(r"'(\\+)([^']*)'", respell, sql)
-
-
 def _select_field(field: str | FieldPath, part: Literal["value", "type", "spelling"]) -> str:
     """The expression for the ``value`` or the ``type`` of a field. It is null if there is none.
 
     The ``spelling`` is the text of a number, as the payload has it.
     """
     path = (field,) if isinstance(field, str) else field
-    if all(_PLAIN_NAME.fullmatch(name) and _can_spell(name) for name in path):
+    if all(_PLAIN_NAME.fullmatch(name) and can_spell(name) for name in path):
         json_path = f"'$.{'.'.join(path)}'"
         if part == "spelling":
             return _select_spelling("json", json_path)
         return f"{'json_type' if part == 'type' else 'json_extract'}(json, {json_path})"
     source = "decoded.json"  # ``json_each`` has a hidden column ``json`` too
     if "\0" in "".join(path):  # SQLite would end the name there
-        source = _avoid_escapes(rf"replace({source}, '\u0000', '\ufffd')")
+        source = avoid_escapes(rf"replace({source}, '\u0000', '\ufffd')")
     tables, tests = [], []
     for level, name in enumerate(path, 1):
         tables.append(f"json_each({source}) as f{level}")
@@ -369,28 +358,13 @@ def _select_spelling(document: str, json_path: str) -> str:
 
 
 def _quote_as_text(value: SqlName) -> str:
-    return _quote(value) if isinstance(value, str) else f"cast({_quote(value)} as text)"
+    return quote_value(value) if isinstance(value, str) else f"cast({quote_value(value)} as text)"
 
 
 def _name_column(name: str, number: int, suffix: str = "") -> str:
-    if not name or len(name) > _MAX_ALIAS_LENGTH or not _can_spell(name):
+    if not name or len(name) > _MAX_ALIAS_LENGTH or not can_spell(name):
         return f"field_{number}{suffix}"
     name += suffix
     if name.lower() in {*_COLUMNS, "content", "payload", "json", "appended_at"}:
         name = f"payload.{name}"
     return '"{}"'.format(name.replace('"', '""'))
-
-
-def _quote(value: SqlName | SqlNumber) -> str:
-    """The SQL literal of a stored value."""
-    if isinstance(value, int):
-        return str(value)
-    if isinstance(value, str) and _can_spell(value):
-        return "'{}'".format(value.replace("'", "''"))
-    blob = f"x'{name_bytes(value).hex()}'"
-    return blob if isinstance(value, bytes) else f"cast({blob} as text)"
-
-
-def _can_spell(text: str) -> bool:
-    """Can this text appear in a statement? Datasette rejects the word pragma, even in a string."""
-    return text.isprintable() and unescape_text(text) == text and "pragma" not in text.lower()

@@ -28,10 +28,10 @@ from inspect_db.db.record_reader import (
     Excerpt,
     ReadRefused,
     SqlConnection,
+    decode_any_format,
     read,
     read_frame,
 )
-from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name
 lazy from cursus.formats.segment.columns import MAGICS, PADDING_BYTES, decode_frames
 

@@ -55,6 +55,14 @@ def test_each_record_counts_for_the_side_that_has_it(story, lost, gained, tmp_pa
             [] if story.change == "restore" else ["orders"],
             (),
         )
+    with inspect_db.open(databases[0]) as database:
+        rows = database.query("backup_records", backup=databases[1]).rows
+        assert [row for row in rows if row[0] == "orders"] == [
+            ("orders", 0, lost[1] - lost[0] + 1, *lost)
+        ]
+        rows = database.query("backup_offsets", backup=databases[1]).rows
+        if story.change != "restore":
+            assert [(row[3], row[5], row[7]) for row in rows] == [(30, 30, 1)]
 
 
 def test_the_command_needs_no_payloads_to_count_them(tmp_path, capsys):

@@ -167,7 +167,9 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
     (logs / layout.MANIFEST).unlink()
     report, _ = save(logs, backup, newer)
     assert get_access(report) == ("hr",)
-    assert any(f"{newer} (2026-12-11), so they may be outdated" in it for it in report.notes)
+    (note,) = (it for it in report.notes if "so they may be outdated" in it)
+    assert f"{newer} (20" in note
+    assert "2026-12-11" not in note  # its records and commits date it, and not its files
     said = " ".join(step["text"] for step in verdict_document(logs, backup, newer)["way_out"])
     assert "may be outdated" in said
     assert "everyone" not in said

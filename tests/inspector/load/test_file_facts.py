@@ -17,6 +17,8 @@ from inspect_db.sql.digests import explain_blob_use, read_as_blobs
 CASE = database_help.FIXTURES["small-healthy"]
 #: ``printf abc | sha256sum``
 ABC = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+#: ``sha256sum < /dev/null``
+EMPTY = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 IDENTITY = "select count(changed_at), count(ctime_ns), count(device), count(inode) from files"
 
 
@@ -85,3 +87,16 @@ def test_sql_that_takes_a_digest_for_a_blob_is_found(old, new):
     assert read_as_blobs(sql.format(old)) == sql.format(new or old)
     assert (explain_blob_use(sql.format(old)) is None) == (new is None)
     assert explain_blob_use(f"select {old} from my_table") is None
+
+
+def test_a_new_statement_with_hex_is_refused_and_a_stored_view_keeps_its_result(tmp_path, capsys):
+    old = shutil.copy(stored_databases.unpack_release("0.27.0") / "hash.db", tmp_path)
+    sql = "select lower(hex(f.sha256)) as digest from files as f where size = 0 and type = 'file'"
+    apsw.Connection(old).execute(f"create view mine as {sql} and sha256 is not null")
+    code, _, error = run_inspector(capsys, "query", old, "--sql", sql)
+    assert code
+    assert "f.sha256 is text of hexadecimal digits" in error
+    printed = run_inspector(capsys, "query", old, "--sql", "select distinct * from mine", "--csv")[
+        1
+    ]
+    assert printed.split() == ["digest", EMPTY]

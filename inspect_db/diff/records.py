@@ -28,13 +28,12 @@ from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET, parse_numbered_segment
 from cursus.replay.changed_records import check_batch, open_checksums
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.db import record_reader
-from inspect_db.db.record_reader import EvidenceReader, ReadRefused, read_fully
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused, decode_any_format, read_fully
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, Reuse, compare
 from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.schema import SLOT_COLUMNS, schema_objects
-from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name, from_number, from_number_or_none
 
 #: Columns of ``records`` that say where a record is, and not what it contains.

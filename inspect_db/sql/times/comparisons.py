@@ -18,9 +18,12 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from cursus.formats.timestamps import SECOND
-from inspect_db.schema import SqlConnection
+from inspect_db.schema import SqlConnection, schema_objects
+from inspect_db.schema.columns import column_kind
 from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.lexer import sources_of, words_of
 from inspect_db.sql.times.forms import (
+    CLOCK,
     STORED,
     TIME_LIKE,
     Form,
@@ -91,6 +94,8 @@ def convert_times(
 
     ``connection`` tells the forms of a user's own tables. It is ``None`` for DuckDB.
     """
+    if not _may_have_times(words_of(sql), values):
+        return ConvertedStatement(sql, {}, ())
     try:
         forms = Forms(Statement(sql), values, connection)
         converter = _Converter(forms)
@@ -98,6 +103,17 @@ def convert_times(
         return ConvertedStatement(*converter.write(), tuple(_notes_on_views(forms)))
     except RecursionError:
         raise QueryError("the statement is nested too deeply to check its times") from None
+
+
+def _may_have_times(words: Sequence[str], values: Mapping[str, object]) -> bool:
+    """A quick test, which spares most statements the analysis."""
+    names = {word.strip("'") for word in words}
+    return (
+        any(name in _TIME_FUNCTIONS or name.startswith("current_") for name in names)
+        or any(column_kind(name) == "time" for name in names)
+        or any(isinstance(it, str) and TIME_LIKE.match(it) for it in (*names, *values.values()))
+        or any(table not in schema_objects() for _, table in sources_of(words))
+    )
 
 
 def _notes_on_views(forms: Forms) -> Iterator[str]:
@@ -208,7 +224,8 @@ class _Converter:
         choices: list[_Range | range] = [*candidates]
         for number, candidate in enumerate(candidates):
             match self._forms.of(candidate):
-                case [Value(value)] if period := _read_period(value):
+                # A value behind an alias or a condition can also be absent, so it must stay.
+                case [Value(value, span)] if span == candidate and (period := _read_period(value)):
                     shapes = _dated_shapes(self._sample(own))
                     if len(shapes) == 1 and _WRITABLE.fullmatch(shape := shapes.pop()):
                         bounds = _write_period(period, shape)
@@ -368,23 +385,28 @@ class _Converter:
                 raise _WrongComparison(_explain_no_time(value))
             self._replace(form, None)
         elif not shapes:
-            self._check_value_beside_no_date(own, form)
+            self._check_value_beside_no_date(own, operator, form)
         elif period := _read_period(value):
             self._convert_period(max(shapes, key=len), operator, form, period)
         elif is_time_like or not (is_fallback or self._is_marker(form, own)):
             raise _WrongComparison(_explain_no_time(value))
 
-    def _check_value_beside_no_date(self, own: Sequence[Form], form: Value) -> None:
+    def _check_value_beside_no_date(self, own: Sequence[Form], operator: str, form: Value) -> None:
         text = str(form.value)
-        has_digits = any(isinstance(it, Shaped) for it in own)
+        shapes = {it.shape for it in own if isinstance(it, Shaped)}
         if not isinstance(form.value, str):
-            if has_digits and not self._forms.is_duckdb:
+            if shapes and not self._forms.is_duckdb:
                 raise _WrongComparison(_DIGITS_AS_TEXT)
+        elif shape_of(text) in shapes:
+            return
+        elif shapes == {CLOCK}:
+            if operator not in ORDER or not CLOCK.startswith(shape_of(text)):
+                raise _WrongComparison(f"{text[:40]!r} is not a time of day like '12:00:00'")
         elif not TIME_LIKE.match(text):
             return
         elif "native" in own:  # DuckDB ignores the zone of a text beside a timestamp
             self._convert_to_utc(form)
-        elif has_digits or "number" in own or "number column" in own:
+        elif shapes or "number" in own or "number column" in own:
             raise _WrongComparison(
                 f"{text[:40]!r} is a time, but the other side is not; compare the column of times "
                 "itself, or convert this time too, for example with unixepoch(TIME)"

@@ -21,17 +21,17 @@ from inspect_db.sql.user_tables import is_foreign, list_schemas
 
 STORED: Final = "0000-00-00T00:00:00.000000000Z"
 _DAY: Final = "0000-00-00"
-_CLOCK: Final = "00:00:00"
+CLOCK: Final = "00:00:00"
 _SHAPES: Final = {
     **dict.fromkeys(("date", "current_date"), _DAY),
-    **dict.fromkeys(("time", "current_time"), _CLOCK),
-    **dict.fromkeys(("datetime", "current_timestamp"), f"{_DAY} {_CLOCK}"),
+    **dict.fromkeys(("time", "current_time"), CLOCK),
+    **dict.fromkeys(("datetime", "current_timestamp"), f"{_DAY} {CLOCK}"),
 }
 #: The shape of each field of ``strftime()``.
 _FIELDS: Final = {
     **dict.fromkeys("mdHMSIUVW", "00"),
     **dict.fromkeys("uw", "0"),
-    **{"Y": "0000", "F": _DAY, "T": _CLOCK, "R": "00:00", "f": "00.000", "s": "0" * 10, "j": "000"},
+    **{"Y": "0000", "F": _DAY, "T": CLOCK, "R": "00:00", "f": "00.000", "s": "0" * 10, "j": "000"},
 }
 _DUCKDB_FIELDS: Final = _FIELDS | {"f": "0" * 6, "g": "0" * 3, "n": "0" * 9}
 #: Functions that return one of their arguments, and those that return a value of the first one.
@@ -179,10 +179,10 @@ class Forms:
 
     def _of_concatenation(self, terms: Sequence[range], span: range) -> list[Form]:
         parts = [self._of_term(term) for term in terms]
+        values = [form for part in parts for form in part if isinstance(form, Value)]
         match parts:
-            case _ if all(len(part) == 1 and isinstance(part[0], Value) for part in parts):
-                texts = (str(part[0].value) for part in parts if isinstance(part[0], Value))
-                return [Value("".join(texts), span)]
+            case _ if [value.span for value in values] == [*terms]:
+                return [Value("".join(str(value.value) for value in values), span)]
             case _ if ["null"] in parts:
                 return ["null"]
             case [first, *_] if not self._derive(first):

@@ -170,6 +170,7 @@ def test_every_form_of_a_time_selects_what_datetime_selects():
         ),
         # These were right without a conversion.
         ("date(at) = '2027-01-05'", "bcde"),
+        ("strftime('%d.%m.%Y', at) = '05.01.2027' and time(at) >= '16:39'", "bcde"),
         ("date(at) between '2027-01-05' and '2027-01-06'", "bcdef"),
         ("at like '2027-01-05%'", "bcde"),
         ("at glob '2027-01-05T16:39:5[34]*'", "cde"),
@@ -219,6 +220,8 @@ def test_a_time_is_right_in_every_place(events, sql, expected):
         ("unixepoch(at) > strftime('%s', 'now')", "cast(PART as integer)"),
         (f"unixepoch(at) > {T}", "the other side is not"),
         (f"date(at) >= {T}", "more exact"),
+        ("time(at) >= '16:39:53Z'", "a time of day like"),
+        (f"at = (select {T} where type = 'c')", "only one exact time"),
         ("at > 'yesterday'", "is not a time like"),
         ("at > '05.01.2027'", "is not a time like"),
         ("at < '2027-02-30'", "is not a time like"),

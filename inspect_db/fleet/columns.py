@@ -52,5 +52,6 @@ def list_column_types() -> dict[str, dict[str, ColumnType]]:
         "table_name": "varchar",
         "lacks": "varchar",
         "row_count": "bigint",
+        "gaps": "varchar",
     }
     return by_table

@@ -112,8 +112,8 @@ def export(
             key,
             reason_to_keep_old="" if force else unreadable_reason or empty_reason,
         )
-    rows = {table: count for table, _, count in table_summaries}
-    lacking = {table: lacks for table, lacks, _ in table_summaries if lacks}
+    rows = {table: count for table, _, count, _ in table_summaries}
+    lacking = {table: lacks for table, lacks, _, _ in table_summaries if lacks}
     return ExportResult(name, judgement, rows, lacking, unreadable_reason)
 
 

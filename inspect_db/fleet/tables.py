@@ -7,9 +7,10 @@ Missing rows must not be mistaken for data that the broker never had. So each ex
 table, ``exports``, with rows such as ``("records", "rows, because of --records none", 0)``: a
 table, what it lacks, and its row count. Data can also be missing because the database was built
 from only a part of a log directory (its ``coverage`` says which part), or because a file could not
-be read or decoded (a ``Gap``).
+be read or decoded (a ``Gap``). A last column, ``gaps``, says which topics that concerns.
 """
 
+import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
@@ -85,12 +86,14 @@ def write(
             count = _write_file(path_of(table), schemas()[table], ())
             origin = f"from {coverage.evidence}" if coverage else "by an earlier release"
             omissions = [f"all rows: built {origin}"]
-        if gap_summary := summarise_gaps([gap for gap in gaps if table in gap.tables]):
+        own_gaps = [gap for gap in gaps if table in gap.tables]
+        places = _locate_gaps(table, own_gaps, lacks_more=bool(omissions or overflows))
+        if gap_summary := summarise_gaps(own_gaps):
             omissions.append(gap_summary)
         omissions += [
             f"{format_quantity(n, 'number')} too large for {name}" for name, n in overflows.items()
         ]
-        listing.append((table, "; ".join(omissions) or None, count))
+        listing.append((table, "; ".join(omissions) or None, count, places))
     listing_batches = _convert_rows(
         EXPORTS,
         broker,
@@ -101,6 +104,13 @@ def write(
     )
     _write_file(path_of(EXPORTS), schemas()[EXPORTS], listing_batches)
     return listing
+
+
+def _locate_gaps(table: str, gaps: Sequence[Gap], *, lacks_more: bool) -> str:
+    """Say in JSON in which topics a table has gaps. The topic null stands for the whole table."""
+    places = [(None if gap.affects(table, ()) else gap.topic, gap.is_changed) for gap in gaps]
+    places += [(None, False)] * lacks_more
+    return json.dumps([{"topic": topic, "is_corrupt": it} for topic, it in dict.fromkeys(places)])
 
 
 def has_rows(path: str) -> bool:

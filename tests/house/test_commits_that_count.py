@@ -24,7 +24,7 @@ EXEMPT = {
     "queries/never_received.sql": (1, "this is the state of a group"),
     "load/tables/staged_records.py": (1, OF_RECORDS),
     "queries/backup_records.sql": (2, OF_RECORDS),
-    "fleet/query.py": (1, OF_RECORDS),
+    "fleet/notes.py": (1, OF_RECORDS),
 }
 
 

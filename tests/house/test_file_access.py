@@ -42,6 +42,7 @@ OTHER_FILES = {
     "inspect_db/fixtures/oracle.py": "its own copies of the files",
     "inspect_db/fleet/exports.py": "the folder of exports",
     "inspect_db/fleet/query.py": "the folder of exports",
+    "inspect_db/fleet/views.py": "the folder of exports",
     "inspect_db/fleet/tables.py": "the export that is being written",
     "inspect_db/check/renames.py": "its own unpacked copy of a compressed log",
     "inspect_db/db/database.py": "the copy of an older database",

@@ -1,0 +1,104 @@
+"""A query over exports gives the right result or fails, and has only the notes that concern it."""
+
+import hashlib
+import re
+from pathlib import Path
+
+import pytest
+from support.archives import unpack_tar
+from support.troubled_store import build_troubled_store
+
+from inspect_db.failure import Failure
+from inspect_db.fleet.exports import export
+from inspect_db.fleet.query import run_query
+from inspect_db.load import BuildOptions
+
+pytestmark = pytest.mark.slow
+
+ORDERS = "from records where topic = 'orders' and broker = 'whole'"
+EARLY = "appended_at < '2020-09-13T12:40:00Z'"
+
+
+@pytest.fixture(scope="module")
+def exports(tmp_path_factory):
+    folder = str(tmp_path_factory.mktemp("exports"))
+    log_dir, database = build_troubled_store()
+    export(str(database), folder, BuildOptions(0), "whole")
+    export(str(log_dir), folder, BuildOptions(0, payload_bytes=200), "cut")
+    return folder
+
+
+def ask(folder, sql):
+    with run_query(folder, sql) as result:
+        return list(result.rows)
+
+
+def test_times_compare_rightly_or_are_refused(exports):
+    ((last,),) = ask(exports, f"select max(appended_at) {ORDERS}")
+    second = last[:19]
+    conditions = [
+        f"appended_at >= '{second}Z'",
+        f"appended_at = '{second.replace('T', ' ')}'",
+        f"appended_at between '{second}+00:00' and '{second}Z'",
+        "appended_at >= '2020-09-14' and appended_at::timestamptz > '2021-01-01'",
+        f"appended_at::timestamp >= '{second}+02:00' and date(appended_at) > '2021-01-01'",
+    ]
+    counts = ", ".join(f"count(*) filter ({it})" for it in conditions)
+    assert ask(exports, f"select {counts} {ORDERS}") == [[1] * 5]
+    with run_query(exports, f"select appended_at >= '{second}Z' from records") as result:
+        assert result.columns == [f"(appended_at >= '{second}Z')"]
+    for condition, cause in {
+        "appended_at > '2020-09-13'": "the beginning or the end",
+        "appended_at > strftime(now(), '%Y-%m-%d %H:%M')": "as timestamptz",
+        "appended_at > now()": "an explicit cast is required",
+    }.items():
+        with pytest.raises(Failure, match=cause):
+            ask(exports, f"from records where {condition}")
+
+
+def test_a_payload_is_whole_or_the_statement_fails(exports):
+    search = "select count(*) from records where decode(payload) like '%zz' and topic = 'orders'"
+    assert ask(exports, f"{search} and broker = 'whole'") == [[1]]
+    assert ask(exports, f"{search} and record_offset < 12") == [[0]]
+    assert len(ask(exports, "select * from records where topic = 'orders'")) == 26
+    with pytest.raises(Failure) as refusal:
+        ask(exports, search)
+    assert str(refusal.value) == (
+        "the statement reads the column payload, but the export of the broker cut lacks the end of "
+        "a payload of 70,000 bytes in the topic orders. Export its log directory again with "
+        "--payload-bytes 1048576."
+    )
+
+
+def test_an_older_export_has_digests_as_text_and_no_silent_payloads(tmp_path):
+    unpack_tar(Path(__file__).parents[2] / "stored/0.19.0/exports.tar.xz", tmp_path)
+    folder = str(tmp_path / "exports")
+    with pytest.raises(Failure, match="the broker node1 lacks the"):
+        ask(folder, "select count(*) from records where contains(decode(payload), 'x')")
+    sql = "select content, sha256 from files where path = '__consumer_offsets/partition_0.hwm'"
+    old = ["e3bfbc0961547f3f793523d9c1c319e6", None]
+    assert ask(folder, sql) == [old]
+    log_dir, _ = build_troubled_store()
+    export(str(log_dir), folder, BuildOptions(0, hashes=True), "z")
+    new = hashlib.sha256((log_dir / "__consumer_offsets/partition_0.hwm").read_bytes()).hexdigest()
+    first, second = ask(folder, f"{sql} order by broker")
+    assert (first, second[1]) == (old, new)
+    with pytest.raises(Failure, match="without hex"):
+        ask(folder, "select hex(sha256) from files")
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        (f"select count(*) from records where topic = 'orders' and {EARLY}", ""),
+        ("select count(*) from records where topic = 'orders'", "undone undone"),
+        (f"select 1 from records where topic in ('orders', 'audit') and {EARLY}", "incomplete"),
+        (f"select 1 from records where topic like 'pay%' and {EARLY}", "corrupt without"),
+        ("from records limit 1", "incomplete corrupt undone undone"),
+        ("select records from segments where topic = 'orders'", ""),
+    ],
+)
+def test_the_notes_are_about_what_a_statement_reads(exports, sql, expected):
+    with run_query(exports, sql) as result:
+        kinds = re.findall("undone|incomplete|corrupt|without", " ".join(result.notes))
+    assert " ".join(kinds) == expected, result.notes

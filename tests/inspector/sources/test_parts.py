@@ -149,7 +149,7 @@ def test_one_report_knows_only_its_part(tmp_path):
         "select * from transactions",
         "select * from damage",
         "select topic from partitions where topic in (select topic from producers)",
-        "select count(*) from offset_history where committed_at > '2026'",
+        "select count(*) from offset_history where committed_at >= '2026'",
         "select sum(unread) from consumer_lag",
         "select * from topics where cleanup_policy = 'compact'",
     ],
@@ -332,7 +332,7 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
         assert re.search(MISSING_DATA_MESSAGE, site.get("/part/transactions").text)
         assert re.search(MISSING_DATA_MESSAGE, site.refusal("part", "select * from journal_frames"))
         if part == "inventory":
-            sql = "select count(*) from snapshots where committed_at > '2026'"
+            sql = "select count(*) from snapshots where committed_at >= '2026'"
             assert "not include values for the column committed_at" in site.refusal("part", sql)
         assert ("/-/cursus/part/group/" in seen) == (part in {"inventory", "records"})
         if part == "topic":

@@ -16,7 +16,7 @@ from inspect_db.sql import checks, digests, double_quotes, functions, parameters
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.result_cache import run_cached
-from inspect_db.sql.scope import Scope, list_compared_names, read_statement_scope
+from inspect_db.sql.scope import StatementScope, list_compared_names, read_statement_scope
 from inspect_db.sql.user_tables import find_user_columns
 
 #: Looks for one cause of notes in the database.
@@ -61,7 +61,7 @@ class PreparedStatement:
 
 
 def _run_check(
-    check: causes.StatementCheck, sql: str, scope: Scope, connection: SqlConnection
+    check: causes.StatementCheck, sql: str, scope: StatementScope, connection: SqlConnection
 ) -> tuple[str, ...]:
     return run_cached(check, connection, sql, scope)
 

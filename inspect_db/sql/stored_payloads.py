@@ -168,7 +168,8 @@ class _Rewriter:
         def locate(first: int, last: int) -> slice:
             return slice(tokens[first].start(), tokens[last].end())
 
-        changes, qualified = {}, {}
+        changes: _Changes = {}
+        qualified: _Changes = {}
         for source in _list_stored_sources(words):
             place = locate(source.first, source.last)
             if subquery := self._write_subquery(source, is_named):
@@ -189,7 +190,8 @@ class _Rewriter:
     def _write_subquery(self, source: Source, is_named: bool) -> str | None:
         schema = source.schema or self.home
         if source.name in _READ_FROM_FILES:
-            if not (is_named and self._is_ours(schema := schema or "main")):
+            schema = schema or "main"
+            if not (is_named and self._is_ours(schema)):
                 return None
             if self.may_read_build and _has_whole_payloads(self.connection, schema, source.name):
                 return None

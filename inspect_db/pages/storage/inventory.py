@@ -258,9 +258,11 @@ def _list_partitions(connection: SqlConnection, topic: SqlName, count: int) -> l
     )
     for partition in partitions:
         key = topic, to_sql_number(partition.partition)
+        # The search for errors reads all findings, and a healthy partition has none.
+        has_errors, problem = (SEGMENT_HAS_ERRORS, SEGMENT_PROBLEM) if partition.problem else (0, 0)
         source = (
             "(select *, records - reachable_records as unreachable_records, "
-            f"{SEGMENT_HAS_ERRORS} as has_errors, {SEGMENT_PROBLEM} as problem from segments as s) "
+            f"{has_errors} as has_errors, {problem} as problem from segments as s) "
             "where topic = ? and partition = ?"
         )
         chosen = f"{source} order by problem desc, base_offset desc limit {_MAX_SEGMENTS}"

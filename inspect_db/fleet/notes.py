@@ -7,7 +7,7 @@ lacks. As for a database, a note is only about the topics and times that the sta
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import Final
+from typing import Any, Final
 
 import apsw
 import duckdb
@@ -172,11 +172,11 @@ def _report_incomplete_tables(connection: duckdb.DuckDBPyConnection, reads: Read
     """Yield a note for each table that lacks data in what is read, and one for corrupt records."""
     sql = "select table_name, broker, gaps from exports where lacks is not null order by all"
     incomplete: dict[str, list[str]] = {}
-    corrupt = []
+    corrupt: list[str] = []
     for table, broker, gaps in connection.execute(sql).fetchall():
         scopes = [scope for name, scope in reads if name == table]
         # An earlier release has not said in which topics data is missing.
-        for gap in json.loads(gaps) if gaps else [{"topic": None, "is_corrupt": False}]:
+        for gap in json.loads(gaps or '[{"topic": null, "is_corrupt": false}]'):
             topic = gap["topic"]
             if any(topic is None or scope.select_names("topic", [topic]) for scope in scopes):
                 (corrupt if gap["is_corrupt"] else incomplete.setdefault(table, [])).append(broker)
@@ -201,7 +201,7 @@ def _report_restores(
     if not asked or "restores" not in tables:
         return
     # The rule is written for SQLite, so it gets a copy of each broker's few rows.
-    rows: dict[str, dict[str, list[Sequence[object]]]] = {}
+    rows: dict[str, dict[str, list[Sequence[Any]]]] = {}
     columns = {table: [*list_column_types()[table]] for table in ("restores", "history_backups")}
     for table in columns.keys() & tables:
         create_view(connection, folder, table)

@@ -119,7 +119,7 @@ def _may_have_times(words: Sequence[str], values: Mapping[str, object]) -> bool:
 def _notes_on_views(forms: Forms) -> Iterator[str]:
     """Yield a note for each view of the user that compares wrongly. It must still be readable."""
     forms.read_sources()
-    checked = set()
+    checked: set[tuple[str, str]] = set()
     while unchecked := sorted(forms.views.keys() - checked):
         checked.add(key := unchecked[0])
         forms.views[key].read_sources()

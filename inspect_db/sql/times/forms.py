@@ -43,6 +43,11 @@ _PASSING: Final = frozenset(
 _NUMERIC: Final = frozenset(
     {"julianday", "unixepoch", "count", "length", "instr", "sum", "total", "avg", "abs", "round"}
 )
+_RESPELLING: Final[dict[str, Callable[[str], str]]] = {
+    "trim": str.strip,
+    "upper": str.upper,
+    "lower": str.lower,
+}
 _FROM_JSON: Final = frozenset(("->", "->>", "json_extract", "json_extract_string"))
 _TEXT_TYPES: Final = frozenset(("text", "varchar", "char", "string"))
 #: A text that somebody meant as a time, even if it cannot be read as one.
@@ -230,7 +235,8 @@ class Forms:
         return self._of_name(span)
 
     def _of_case(self, inside: range) -> list[Form]:
-        statement, forms = self.statement, []
+        statement = self.statement
+        forms: list[Form] = []
         parts = statement.split(inside, frozenset(("when", "then", "else")))
         for before, part in pairwise(parts):
             # This is how a statement passes on only what it has found to be a stored time.
@@ -290,8 +296,8 @@ class Forms:
                 change = lambda text: text[:length]  # noqa: E731
             case "replace", [_, str(old), str(new)] if old and not re.search("[0-9]", old):
                 change = lambda text: text.replace(old, new)  # noqa: E731
-            case "trim" | "upper" | "lower", [_]:
-                change = {"trim": str.strip, "upper": str.upper, "lower": str.lower}[function]
+            case _, [_] if function in _RESPELLING:
+                change = _RESPELLING[function]
             case _:
                 return self._derive([form for argument in arguments for form in argument])
         match arguments[0]:

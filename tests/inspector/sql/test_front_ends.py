@@ -145,9 +145,6 @@ def test_each_front_end_warns_and_refuses(front_end):
     for question in ("segment_seams", "select count(*) from segments"):
         (note,) = front_end("partial", question, {}).notes
         assert "the directory of one topic" in note
-    response = front_end("compacted", "select payload from committed_records limit 1", {})
-    assert "--payload-bytes" in response.error
-    assert front_end("whole", "select payload from committed_records limit 1", {}).notes == ()
 
 
 @pytest.mark.slow

@@ -49,9 +49,9 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import checks, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import end_comments, sources_of, tokens_of, words_of
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.statement import PreparedStatement, prepare_statement
+from inspect_db.syntax.lexer import end_comments, sources_of, tokens_of, words_of
 
 #: The key in ``Connection.info`` of the statement that is about to run.
 _PREPARED: Final = "inspect_db.prepared"

@@ -14,9 +14,9 @@ from cursus.formats.arguments import argument_error
 from inspect_db.check.judgement import Judgement, read_judgement
 from inspect_db.result_cells import format_cell
 from inspect_db.sql.catalogue import QueryError, get_query_or_table
-from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.python_values import convert_for_query, convert_for_statement
 from inspect_db.sql.session import QueryResult, execute, open_for_queries, run_query
+from inspect_db.syntax.lexer import column_keys
 from inspect_db.values import SqlValue
 
 #: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.

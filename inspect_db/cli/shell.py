@@ -34,9 +34,9 @@ lazy from inspect_db.cli.query_source import QuerySource
 lazy from inspect_db.schema import schema_objects
 lazy from inspect_db.sql import catalogue, functions
 lazy from inspect_db.sql.catalogue import QueryError
-lazy from inspect_db.sql.lexer import end_comments
 lazy from inspect_db.sql.session import AnyQuery, run_query
 lazy from inspect_db.sql.user_tables import list_user_tables, read_columns
+lazy from inspect_db.syntax.lexer import end_comments
 
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",

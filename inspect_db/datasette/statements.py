@@ -21,10 +21,10 @@ from inspect_db.datasette.request_state import (
     RequestState,
     memory_budget,
 )
-from inspect_db.sql.lexer import column_keys, sources_of, words_of
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SearchResult
 from inspect_db.sql.statement import NoteFinder, prepare_statement
+from inspect_db.syntax.lexer import column_keys, sources_of, words_of
 
 #: What a number, and each row, counts towards the memory limits in a long download.
 _VALUE_BYTES: Final = 16

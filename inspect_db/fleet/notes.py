@@ -17,10 +17,10 @@ from cursus.layout import INTERNAL_TOPIC
 from inspect_db.fleet.columns import EXPORTS, list_column_types
 from inspect_db.fleet.views import create_view, table_glob
 from inspect_db.schema import quote_name
-from inspect_db.sql.lexer import words_of
 from inspect_db.sql.notes.record_times import describe_untimed, may_filter_by_time
 from inspect_db.sql.notes.table_limits import UNDONE_COMMITS, UNDONE_RECORDS
 from inspect_db.sql.scope import EVERYTHING, Scope, read_statement_scope
+from inspect_db.syntax.lexer import words_of
 
 #: The tables that a statement reads, each with what is asked of it. A table can repeat.
 type Reads = Sequence[tuple[str, Scope]]

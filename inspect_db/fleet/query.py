@@ -22,10 +22,10 @@ from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.fleet.notes import find_notes
 from inspect_db.fleet.views import create_view
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.digests import explain_blob_use
-from inspect_db.sql.lexer import words_of
 from inspect_db.sql.stored_payloads import names_payload
 from inspect_db.sql.times.comparisons import convert_times
+from inspect_db.syntax.digests import explain_blob_use
+from inspect_db.syntax.lexer import words_of
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
 _NATIVE_TYPES: Final = re.compile(

@@ -25,7 +25,7 @@ from inspect_db.migrations.names import (
 )
 from inspect_db.schema import quote_name
 from inspect_db.schema.coverage import missing_evidence_message
-from inspect_db.sql.digests import read_as_blobs
+from inspect_db.syntax.digests import read_as_blobs
 
 
 class UserObjects:

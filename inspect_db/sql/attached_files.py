@@ -18,7 +18,7 @@ from cursus.evidence.fs.files import read_head
 from inspect_db.db.database import read_only_uri
 from inspect_db.schema import quote_name
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import split_statements
+from inspect_db.syntax.lexer import split_statements
 
 #: How long a reader waits for another program's commit.
 BUSY_MILLISECONDS: Final = 2000

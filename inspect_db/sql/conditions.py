@@ -18,8 +18,8 @@ from typing import Final, Literal, NamedTuple
 
 from inspect_db.schema import schema_objects
 from inspect_db.sql import selects
-from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.selects import Source, TooComplexError, Tree, flatten, split
+from inspect_db.syntax.lexer import tables_of, words_of
 from inspect_db.values import SqlName, to_sql_name
 
 NAME_COLUMNS: Final = frozenset(("topic", "group_name", "transactional_id", "who"))

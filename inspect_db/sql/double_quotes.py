@@ -9,7 +9,7 @@ backticks, which never make a string.
 from inspect_db.schema import SqlConnection
 from inspect_db.sql.checks import list_columns, suggest_columns
 from inspect_db.sql.dry_run import find_error
-from inspect_db.sql.lexer import tokens_of, words_of
+from inspect_db.syntax.lexer import tokens_of, words_of
 
 
 def explain_unknown_name(connection: SqlConnection, sql: str) -> str | None:

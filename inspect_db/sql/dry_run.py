@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from inspect_db.schema import SqlConnection
-from inspect_db.sql.lexer import remove_comments
+from inspect_db.syntax.lexer import remove_comments
 
 
 class Read(NamedTuple):

@@ -28,8 +28,8 @@ from inspect_db.schema import SqlConnection, quote_name, schema_objects
 from inspect_db.schema.columns import column_kind
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import tables_of
 from inspect_db.sql.python_values import CollectionText, NumberText
+from inspect_db.syntax.lexer import tables_of
 from inspect_db.values import SqlName, name_bytes, to_sql_name
 
 _PYTHON_BYTES: Final = re.compile(r"""b(['"])(.*)\1""")

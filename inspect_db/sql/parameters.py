@@ -38,10 +38,10 @@ from inspect_db.schema import SqlConnection
 from inspect_db.schema.columns import NUMBERS, Kind, column_kind
 from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import literals_of, tokens_of, words_of
 from inspect_db.sql.python_values import NumberText, as_number
 from inspect_db.sql.times.comparisons import convert_times
 from inspect_db.sql.user_tables import UserColumn
+from inspect_db.syntax.lexer import literals_of, tokens_of, words_of
 from inspect_db.values import DIGITS, SIGNED_MAX, to_sql_number
 
 #: What a value is compared with. ``datetime`` is a time as SQLite writes it, with a space.

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import cache
 
 from inspect_db.sql.catalogue import NamedQuery, Parameter
-from inspect_db.sql.lexer import tokens_of
 from inspect_db.sql.literals import avoid_escapes, quote_value
+from inspect_db.syntax.lexer import tokens_of
 from inspect_db.values import SqlValue
 
 

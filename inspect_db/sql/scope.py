@@ -16,7 +16,7 @@ import apsw
 
 from inspect_db.schema import schema_objects
 from inspect_db.sql.conditions import Fact, list_reads, read_text
-from inspect_db.sql.lexer import literals_of, tokens_of, words_of
+from inspect_db.syntax.lexer import literals_of, tokens_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name, to_sql_name
 
 type NameField = Literal["topic", "group", "transaction"]

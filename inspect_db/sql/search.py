@@ -39,7 +39,6 @@ from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql import checks, name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
-from inspect_db.sql.lexer import words_of
 from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.payload_scan import (
     JOURNAL,
@@ -51,6 +50,7 @@ from inspect_db.sql.payload_scan import (
     TextFilter,
 )
 from inspect_db.sql.python_values import CollectionText, NumberText
+from inspect_db.syntax.lexer import words_of
 from inspect_db.values import SqlName, SqlValue, from_name, name_bytes, to_sql_name
 
 #: The queries with a parameter ``text``, and the table that each one searches.

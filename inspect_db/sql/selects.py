@@ -8,7 +8,7 @@ brackets and each ``case`` is a tuple of its own.
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-from inspect_db.sql.lexer import tokens_of
+from inspect_db.syntax.lexer import tokens_of
 
 type Tree = tuple[str | Tree, ...]
 

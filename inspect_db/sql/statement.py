@@ -12,12 +12,13 @@ from typing import Any
 
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import missing_evidence_message
-from inspect_db.sql import checks, digests, double_quotes, functions, parameters, stored_payloads
+from inspect_db.sql import checks, double_quotes, functions, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import StatementScope, list_compared_names, read_statement_scope
 from inspect_db.sql.user_tables import find_user_columns
+from inspect_db.syntax import digests
 
 #: Looks for one cause of notes in the database.
 NoteFinder = Callable[[SqlConnection], tuple[str, ...]]

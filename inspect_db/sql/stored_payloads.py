@@ -25,7 +25,9 @@ from typing import Final
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, hidden_tables, quote_name, schema_objects
 from inspect_db.sql import functions
 from inspect_db.sql.catalogue import NamedQuery, Table
-from inspect_db.sql.lexer import (
+from inspect_db.sql.parameters import AdaptedStatement
+from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
+from inspect_db.syntax.lexer import (
     Source,
     find_sources,
     has_star,
@@ -34,8 +36,6 @@ from inspect_db.sql.lexer import (
     tokens_of,
     words_of,
 )
-from inspect_db.sql.parameters import AdaptedStatement
-from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
 
 #: The largest value of ``--payload-bytes``.
 MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20

@@ -15,7 +15,7 @@ import apsw
 from inspect_db.db.database import APPLICATION_ID
 from inspect_db.migrations import READABLE_VERSIONS
 from inspect_db.schema import SqlConnection, hidden_tables, quote_name, schema_objects
-from inspect_db.sql.lexer import sources_of, tokens_of, words_of
+from inspect_db.syntax.lexer import sources_of, tokens_of, words_of
 
 _SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "case"))
 

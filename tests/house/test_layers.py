@@ -195,7 +195,7 @@ def test_imports_inside_replay_go_down_only() -> None:
 #: The layers of ``inspect_db`` from the bottom up, as in docs/design.md. A module
 #: may import its own layer and those below.
 INSPECTOR_ORDER = (
-    "failure values user_times schema offsets",
+    "failure values user_times schema syntax offsets",
     "sources migrations result_cells extras",
     "db",
     "check sql",

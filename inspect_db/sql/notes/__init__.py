@@ -21,13 +21,13 @@ end how much it matters. The modules know these causes:
 ``gaps``
     Files are damaged or unreadable.
 ``causes``
-    The build has omitted data, such as payloads. This module also words the notes on ``gaps``.
+    The build had only a part of the files. This module also words the notes on ``gaps``.
 ``record_times``
     A filter by time drops the records that have no time.
 ``single_queries``
     Something affects only one named query, or a few.
-``quoted_names``
-    SQLite has taken a misspelt column for a text. The front ends call this check directly.
+``payloads``
+    The build has omitted records, or JSON has escaped the text that a statement looks for.
 
 A note that is a by-product of other work stays with that work, as in :mod:`inspect_db.sql.search`.
 """

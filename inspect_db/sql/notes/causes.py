@@ -27,11 +27,11 @@ from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.catalogue import NamedQuery
-from inspect_db.sql.lexer import has_star, sources_of, tables_of, words_of
 from inspect_db.sql.notes import payloads
 from inspect_db.sql.notes.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.sql.scope import EVERYTHING, Scope, StatementScope, read_statement_scope
 from inspect_db.sql.user_tables import is_foreign
+from inspect_db.syntax.lexer import has_star, sources_of, tables_of, words_of
 from inspect_db.values import SqlValue, from_name
 lazy from inspect_db.sql.notes import gaps, record_times
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from inspect_db.schema import RECORD_VIEWS, SqlConnection
-from inspect_db.sql.lexer import tables_of, tokens_of, words_of
+from inspect_db.syntax.lexer import tables_of, tokens_of, words_of
 
 #: For each table that is searched, its payloads of more than ``:size`` bytes.
 _LONG_PAYLOADS: Final = {
@@ -62,7 +62,7 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def notes_on_records(
-    connection: SqlConnection, words: list[str], attached: set[str], _scope: object = None
+    connection: SqlConnection, words: list[str], attached: set[str]
 ) -> Iterator[str]:
     """Yield a note for each database whose records a statement reads, if the build omitted some."""
     sources = (it for it in tables_of(words) if it[1] in {*_WITH_PAYLOADS, "appends"})

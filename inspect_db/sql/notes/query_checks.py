@@ -23,12 +23,12 @@ from cursus.console.terminal import format_quantity
 from inspect_db.schema import SqlConnection
 from inspect_db.sql import stuck_groups
 from inspect_db.sql.catalogue import NamedQuery, named_queries
-from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.notes import causes, record_times, single_queries
 from inspect_db.sql.notes.single_queries import Values
 from inspect_db.sql.notes.table_limits import LIMITS, HistoryNote, IncompleteNote, Limit
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import read_query_scope
+from inspect_db.syntax.lexer import tables_of, words_of
 from inspect_db.values import SIGNED_MAX
 
 Check = Callable[[SqlConnection, NamedQuery, Values], tuple[str, ...]]

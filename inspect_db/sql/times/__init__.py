@@ -2,9 +2,8 @@
 
 Times are stored as text, and SQL compares text letter by letter. So ``…:53Z`` sorts behind
 ``…:53.000000000Z``, a space before the ``T``, and a number before all of them, without an error.
+:mod:`inspect_db.syntax.structure` finds the comparisons of a statement.
 
-``syntax``
-    finds the comparisons of a statement, and the origin of each name
 ``forms``
     says in which form an operand has its times
 ``comparisons``

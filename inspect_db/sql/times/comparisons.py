@@ -21,7 +21,6 @@ from cursus.formats.timestamps import SECOND
 from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.columns import column_kind
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import sources_of, words_of
 from inspect_db.sql.times.forms import (
     CLOCK,
     STORED,
@@ -34,7 +33,8 @@ from inspect_db.sql.times.forms import (
     is_dated,
     shape_of,
 )
-from inspect_db.sql.times.syntax import EQUAL, ORDER, PATTERNS, UNEQUAL, Comparison, Statement
+from inspect_db.syntax.lexer import sources_of, words_of
+from inspect_db.syntax.structure import EQUAL, ORDER, PATTERNS, UNEQUAL, Comparison, Statement
 from inspect_db.user_times import Period, parse_period
 from inspect_db.values import to_sql_time
 

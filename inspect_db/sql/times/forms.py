@@ -16,8 +16,8 @@ from typing import Final, Literal, NamedTuple
 
 from inspect_db.schema import SqlConnection, quote_name, schema_objects
 from inspect_db.schema.columns import NUMBERS, column_kind
-from inspect_db.sql.times.syntax import Select, Source, Statement
 from inspect_db.sql.user_tables import is_foreign, list_schemas
+from inspect_db.syntax.structure import Select, Source, Statement
 
 STORED: Final = "0000-00-00T00:00:00.000000000Z"
 _DAY: Final = "0000-00-00"

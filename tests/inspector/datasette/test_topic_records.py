@@ -27,7 +27,7 @@ from inspect_db.datasette import middleware
 from inspect_db.datasette.views import topic_records as view
 from inspect_db.pages.records import single_record
 from inspect_db.pages.topic_records import reading_order, topic_summary
-from inspect_db.sql.lexer import literals_of
+from inspect_db.syntax.lexer import literals_of
 
 SCRIPT = "<script>alert(1)</script>"
 NAMES = [

@@ -12,7 +12,7 @@ from support.sent_evidence import run_inspector, write_tar
 import inspect_db
 from inspect_db import fixtures
 from inspect_db.db.database import read_connection
-from inspect_db.sql.digests import explain_blob_use, read_as_blobs
+from inspect_db.syntax.digests import explain_blob_use, read_as_blobs
 
 CASE = database_help.FIXTURES["small-healthy"]
 #: ``printf abc | sha256sum``

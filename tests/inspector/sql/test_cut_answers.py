@@ -11,7 +11,7 @@ from support.sent_evidence import run_inspector
 
 import inspect_db
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.sql.lexer import words_of
+from inspect_db.syntax.lexer import words_of
 
 SHOP = "shop-killed"
 LOGS = "[co]*/*.log"

@@ -8,7 +8,7 @@ users have stored are converted.
 import re
 from typing import Final
 
-from inspect_db.sql.lexer import sources_of, tokens_of, words_of
+from inspect_db.syntax.lexer import sources_of, tokens_of, words_of
 
 _COLUMNS: Final = frozenset({"sha256", "content"})
 #: These match the tokens around a column, with a space after each.

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from inspect_db.sql.lexer import tokens_of
+from inspect_db.syntax.lexer import tokens_of
 
 EQUAL: Final = frozenset(("=", "==", "is", "in", "when"))
 UNEQUAL: Final = frozenset(("<>", "!=", "is not", "not in"))

@@ -336,7 +336,7 @@ def _notes_on_build(connection: SqlConnection, sql: str, scope: StatementScope) 
     attached = _attached_schemas(connection)
     other_schemas = sorted(name for name in attached if name.lower() in words)
     return (
-        *payloads.notes_on_records(connection, words, {name.lower() for name in attached}, scope),
+        *payloads.notes_on_records(connection, words, {name.lower() for name in attached}),
         *_notes_on_omissions(connection, words, scope),
         *_notes_on_partial_evidence(connection, other_schemas),
     )

@@ -12,26 +12,28 @@ is not understood, or that is about another column, gives no fact. So doubt only
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import product
 from typing import Final, Literal, NamedTuple
 
 from inspect_db.schema import schema_objects
-from inspect_db.sql import selects
-from inspect_db.sql.selects import Source, TooComplexError, Tree, flatten, split
-from inspect_db.syntax.lexer import tables_of, words_of
+from inspect_db.syntax.expressions import MIRRORED, ORDER
+from inspect_db.syntax.structure import Select, Source, Statement, read_statement
 from inspect_db.values import SqlName, to_sql_name
 
 NAME_COLUMNS: Final = frozenset(("topic", "group_name", "transactional_id", "who"))
 _TIME_COLUMNS: Final = frozenset(("appended_at", "committed_at", "at"))
+_COLUMNS: Final = NAME_COLUMNS | _TIME_COLUMNS
 #: Each alternative costs a few lookups for the notes. A condition that would add more is ignored.
 _MAX_ALTERNATIVES: Final = 32
+#: Beyond this many tables, nested brackets or claims, nothing more is proved. This keeps a huge
+#: statement cheap, and the recursion within Python's limit.
+_MAX_SIZE: Final = 64
 #: What a test can contain besides texts and one column. With these, a test that is true for null
 #: is true for every name, so it also holds for the row that a left join makes up.
 _TEST_WORDS: Final = frozenset(
     ("(", ")", ",", "=", "==", "<>", "!=", "<", "<=", ">", ">=", "||", "not", "and", "or", "in")
 ) | {"between", "like", "glob", "escape", "collate", "nocase", "lower", "upper"}
-_MIRRORED: Final = {"=": "=", "==": "==", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 #: The beginning of a time in UTC.
 _TIME: Final = re.compile(r"\d{4}-\d\d(-\d\d(T\d\d(:\d\d(:\d\d(\.\d+)?)?)?Z?)?)?")
 #: Sorts after every stored time that has the text before it as its beginning.
@@ -72,39 +74,34 @@ _ANY_ROW: Final[_Alternatives] = [frozenset()]
 
 def list_reads(sql: str, values: Mapping[str, object]) -> list[Read]:
     """List what a statement with these parameter ``values`` reads of the documented tables."""
-    try:
-        reads = list(_iter_reads(selects.read_tree(sql), values, [], _ANY_ROW))
-    except TooComplexError:
-        reads = []
-    found = {(read.schema, read.table) for read in reads}
-    reads += [Read(*table) for table in tables_of(words_of(sql)) if table not in found]
+    statement = read_statement(sql)
+    reads = []
+    proved: dict[Select | None, tuple[list[Source], _Alternatives]] = {}
+    for select in statement.selects:
+        # What a name means in a table's query depends on the dialect, and on where it is used.
+        outer, known = proved.get(None if select.is_table else select.outer, ([], _ANY_ROW))
+        alternatives = _ANY_ROW
+        is_plain = statement.is_balanced and all(it.join != "other" for it in select.sources)
+        if is_plain and len(outer) + len(select.sources) <= _MAX_SIZE:
+            reader = _ConditionReader(statement, outer, select.sources, values)
+            alternatives = reader.read_select(select.where, known)
+            proved[select] = reader.sources, alternatives
+        reads += [
+            Read(source.schema or "main", source.table, _collect_facts(claims, index))
+            for claims in alternatives
+            for index, source in enumerate(select.sources, len(outer))
+            if source.table in schema_objects()
+        ]
     return list(dict.fromkeys(reads))
 
 
-def read_text(token: str | Tree, values: Mapping[str, object]) -> SqlName | None:
-    """Return the text of a literal or a parameter, or ``None`` for any other token."""
-    if not isinstance(token, str):
-        return None
-    if token[0] == "'":
+def read_text(statement: Statement, span: range, values: Mapping[str, object]) -> SqlName | None:
+    """Return the text of a literal or a parameter, or ``None`` for any other span."""
+    token = statement.text(span) if len(span) == 1 else ""
+    if token.startswith("'"):
         return to_sql_name(token[1:-1].replace("''", "'"))
-    value = values.get(token[1:]) if token[0] in ":@$" else None
+    value = values.get(token[1:]) if token.startswith((":", "@", "$")) else None
     return to_sql_name(value) if isinstance(value, str | bytes) else None
-
-
-def _iter_reads(
-    tree: Tree, values: Mapping[str, object], outer: Sequence[Source], known: _Alternatives
-) -> Iterator[Read]:
-    """Yield the reads of all selects in a tree. ``known`` holds for the ``outer`` sources."""
-    for part in selects.iter_selects(tree):
-        select = selects.read_select(part)
-        reader = _ConditionReader(outer, select.sources, values)
-        alternatives = reader.read_select(select.where, known)
-        for claims in alternatives:
-            for index, source in enumerate(select.sources, len(outer)):
-                if source.name is not None and source.name in schema_objects():
-                    yield Read(source.schema, source.name, _collect_facts(claims, index))
-        yield from _iter_reads(select.inputs, values, [], _ANY_ROW)
-        yield from _iter_reads(select.expressions, values, reader.sources, alternatives)
 
 
 def _collect_facts(claims: frozenset[_Claim], source: int) -> frozenset[Fact]:
@@ -132,13 +129,18 @@ class _ConditionReader:
     """Reads the conditions of one select."""
 
     def __init__(
-        self, outer: Sequence[Source], own: Sequence[Source], values: Mapping[str, object]
+        self,
+        statement: Statement,
+        outer: Sequence[Source],
+        own: Sequence[Source],
+        values: Mapping[str, object],
     ) -> None:
         self.sources = [*outer, *own]
         self._own = range(len(outer), len(self.sources))
+        self._statement = statement
         self._values = values
 
-    def read_select(self, where: Tree, known: _Alternatives) -> _Alternatives:
+    def read_select(self, where: range, known: _Alternatives) -> _Alternatives:
         """Return the alternatives of the whole select."""
         alternatives = []
         for claims in self._read(where):
@@ -147,7 +149,7 @@ class _ConditionReader:
             for index in self._own:
                 source = self.sources[index]
                 # A left join keeps each row on its left, unless ``where`` needs one on its right.
-                keeps_left = source.is_left_joined and index not in required
+                keeps_left = source.join == "left" and index not in required
                 constraint = _combine(self._read(source.on), [self._read_using(index)])
                 limited = [index] if keeps_left else self._own
                 joined = _combine(joined, [self._keep(it, limited) for it in constraint])
@@ -160,93 +162,105 @@ class _ConditionReader:
 
     def _read_using(self, index: int) -> frozenset[_Claim]:
         claims: set[_Claim] = set()
-        for name in flatten(self.sources[index].using):
+        for name in self.sources[index].using:
             # ``using`` means the first table with the column. That can be one with unknown columns.
-            first = self._find_column((name,))
+            first = self._look_up("", name) if name in _COLUMNS else None
             if first and all(map(self._list_columns, range(self._own.start, first.source))):
                 own = _Column(index, name)
                 claims |= {(own, first), (first, own)}
         return frozenset(claims)
 
-    def _read(self, condition: Tree) -> _Alternatives:
+    def _read(self, condition: range, depth: int = 0) -> _Alternatives:
         """Return the alternatives of a condition."""
-        match condition:
-            case [tuple(inner)] if "select" not in inner and inner[:1] != ("case",):
-                return self._read(inner)
-        if len(parts := split(condition, {"or"})) > 1:
+        statement = self._statement
+        if not condition or depth > _MAX_SIZE:
+            return _ANY_ROW
+        if len(items := statement.list_items(condition)) == 1:
+            return self._read(items[0], depth + 1)
+        if len(parts := statement.split(condition, ("or",))) > 1:
             possible = (part for part in parts if not self._denies_given_value(part))
-            alternatives = [claims for part in possible for claims in self._read(part)]
+            alternatives = [claims for part in possible for claims in self._read(part, depth)]
             if 0 < len(alternatives) <= _MAX_ALTERNATIVES:
                 return alternatives
-        elif len(parts := split(condition, {"and"})) > 1:
+        elif len(parts := statement.split_at_and(condition)) > 1:
             alternatives = _ANY_ROW
             for part in parts:
-                alternatives = _combine(alternatives, self._read(part))
+                if len(alternatives[0]) <= _MAX_SIZE:
+                    alternatives = _combine(alternatives, self._read(part, depth))
             return alternatives
         elif alternatives := self._read_comparison(condition):
             return alternatives
         return self._read_test(condition)
 
-    def _denies_given_value(self, condition: Tree) -> bool:
+    def _read_text(self, span: range) -> SqlName | None:
+        return read_text(self._statement, span, self._values)
+
+    def _denies_given_value(self, condition: range) -> bool:
         """Is this the false half of an optional filter, ``:topic is null or topic = :topic``?"""
-        return condition[1:] == ("is", "null") and read_text(condition[0], self._values) is not None
+        rest = self._statement.words[condition.start + 1 : condition.stop]
+        return rest == ["is", "null"] and self._read_text(condition[:1]) is not None
 
-    def _read_comparison(self, condition: Tree) -> _Alternatives | None:
-        match condition:
-            case [tuple(left), "=" | "==", tuple(right)] if _is_list(left) and _is_list(right):
-                claims: frozenset[_Claim] = frozenset()
-                for one, other in zip(split(left, {","}), split(right, {","}), strict=False):
+    def _read_comparison(self, condition: range) -> _Alternatives:
+        """Return the alternatives of a condition that is one comparison, or else none."""
+        statement = self._statement
+        left = statement.operand(condition.start)
+        found = statement.read_comparisons(left)
+        if not found or found[-1].span != condition or statement.words[left.stop] == "not":
+            return []
+        claims: set[_Claim] = set()
+        for _, operator, right in found:
+            if operator == "in":
+                options = [self._compare(left, "=", it) for it in statement.list_items(right)]
+                return options if all(options) and len(options) <= _MAX_ALTERNATIVES else []
+            if operator == "like":
+                claims |= self._read_pattern(left, right)
+            elif operator in ORDER:
+                claims |= self._compare(left, operator, right)
+                claims |= self._compare(right, MIRRORED[operator], left)
+            elif operator in {"=", "=="}:
+                rows = (statement.list_items(side) or [side] for side in (left, right))
+                for one, other in zip(*rows, strict=False):
                     claims |= self._compare(one, "=", other) | self._compare(other, "=", one)
-            case [*operand, "in", tuple(items)] if _is_list(items):
-                options = [self._compare(operand, "=", item) for item in split(items, {","})]
-                is_known = all(options) and len(options) <= _MAX_ALTERNATIVES
-                return options if is_known else None
-            case [*operand, "between", low, "and", high]:
-                claims = self._compare(operand, ">=", [low]) | self._compare(operand, "<=", [high])
-            case [*operand, "like", str(pattern)] if pattern.endswith("%'"):
-                column = self._find_column(operand)
-                is_time = column is not None and column.name in _TIME_COLUMNS
-                claims = self._compare(operand, "=", [f"{pattern[:-2]}'"] if is_time else [])
-            case _ if len(sides := split(condition, _MIRRORED)) == 2:
-                operator = str(condition[len(sides[0])])
-                claims = self._compare(sides[0], operator, sides[1])
-                claims |= self._compare(sides[1], _MIRRORED[operator], sides[0])
-            case _:
-                return None
-        return [claims] if claims else None
+        return [frozenset(claims)] if claims else []
 
-    def _compare(
-        self, left: Sequence[str | Tree], operator: str, right: Sequence[str | Tree]
-    ) -> frozenset[_Claim]:
+    def _read_pattern(self, left: range, right: range) -> frozenset[_Claim]:
+        """Return the bounds from a condition such as ``at like '2026-09%'``."""
+        column, pattern = self._find_column(left, _TIME_COLUMNS), self._read_text(right)
+        if column and isinstance(pattern, str) and pattern.endswith("%"):
+            return _bound_time(column, "=", pattern[:-1])
+        return frozenset()
+
+    def _compare(self, left: range, operator: str, right: range) -> frozenset[_Claim]:
         """Return what a comparison says about its left side."""
-        text = read_text(right[0], self._values) if len(right) == 1 else None
-        match left:
-            case ["date", tuple(argument)] if isinstance(text, str) and "T" not in text:
-                column = self._find_column(argument, _TIME_COLUMNS)
-            case _:
-                column = self._find_column(left)
+        text = self._read_text(right)
+        is_day = self._statement.words[left.start] == "date" and self._statement.is_bracket(
+            left[1:]
+        )
+        if is_day and isinstance(text, str) and "T" not in text:
+            column = self._find_column(left[2:-1], _TIME_COLUMNS)
+        else:
+            column = self._find_column(left, _COLUMNS)
         if column is None:
             return frozenset()
         if column.name in _TIME_COLUMNS:
-            return frozenset((column, it) for it in _bound_time(column.name, operator, text))
+            return _bound_time(column, operator, text)
         other = self._find_column(right, NAME_COLUMNS)
         claim = other if text is None else Fact(column.name, "name", text)
-        return frozenset([(column, claim)] if claim and operator in {"=", "=="} else [])
+        return frozenset([(column, claim)] if claim and operator == "=" else [])
 
-    def _read_test(self, condition: Tree) -> _Alternatives:
+    def _read_test(self, condition: range) -> _Alternatives:
         """Keep any other condition on one column with names, so that SQLite can evaluate it."""
-        words, columns, parts = flatten(condition), set(), []
-        while words:
-            operand = words[:3] if words[1:2] == ["."] else words[:1]
-            del words[: len(operand)]
-            text = read_text(operand[0], self._values)
+        words, columns, parts = self._statement.words, set(), []
+        while condition:
+            operand = condition[: 3 if words[condition.start + 1] == "." else 1]
+            condition = condition[len(operand) :]
             if column := self._find_column(operand, NAME_COLUMNS):
                 columns.add(column)
                 parts.append(":name")
-            elif isinstance(text, str) and text.isprintable() and len(operand) == 1:
+            elif isinstance(text := self._read_text(operand), str) and text.isprintable():
                 parts.append("'{}'".format(text.replace("'", "''")))
-            elif len(operand) == 1 and operand[0] in _TEST_WORDS:
-                parts += operand
+            elif len(operand) == 1 and words[operand.start] in _TEST_WORDS:
+                parts.append(words[operand.start])
             else:
                 return _ANY_ROW
         if len(columns) != 1:
@@ -254,42 +268,41 @@ class _ConditionReader:
         (column,) = columns
         return [frozenset([(column, Fact(column.name, "test", " ".join(parts)))])]
 
-    def _find_column(
-        self, operand: Sequence[str | Tree], names: frozenset[str] = NAME_COLUMNS | _TIME_COLUMNS
-    ) -> _Column | None:
-        match operand:
-            case [str(name)] if name in names:
-                candidates = list(self._own)
-            case [str(alias), ".", str(name)] if name in names:
-                named = [index for index, it in enumerate(self.sources) if it.alias == alias]
-                # An alias hides that of an outer select. Two tables of one select can share it.
-                own = [index for index in named if index in self._own]
-                candidates = own or (named if len(named) == 1 else [])
-            case _:
-                return None
+    def _find_column(self, operand: range, names: frozenset[str]) -> _Column | None:
+        column = self._statement.column(operand)
+        if column is None or column.schema or column.name not in names:
+            return None
+        return self._look_up(column.table, column.name)
+
+    def _look_up(self, alias: str, name: str) -> _Column | None:
+        candidates = list(self._own)
+        if alias:
+            named = [index for index, it in enumerate(self.sources) if it.alias == alias]
+            # An alias hides that of an outer select. Two tables of one select can share it.
+            own = [index for index in named if index in self._own]
+            candidates = own or (named if len(named) == 1 else [])
         return next(
             (_Column(it, name) for it in candidates if name in self._list_columns(it)), None
         )
 
-    def _list_columns(self, index: int) -> Sequence[str]:
-        table = schema_objects().get(self.sources[index].name or "")
-        return tuple(table.columns) if table else ()
+    def _list_columns(self, index: int) -> Collection[str]:
+        table = schema_objects().get(self.sources[index].table)
+        return table.columns if table else ()
 
 
 def _is_test(claim: Fact | _Column) -> bool:
     return isinstance(claim, Fact) and claim.kind == "test"
 
 
-def _is_list(tree: Tree) -> bool:
-    return bool(tree) and "select" not in tree and tree[0] not in {"case", "values"}
-
-
-def _bound_time(column: str, operator: str, text: SqlName | None) -> Iterator[Fact]:
-    """Yield the bounds from a comparison. A text such as a date stands for its whole period."""
+def _bound_time(column: _Column, operator: str, text: SqlName | None) -> frozenset[_Claim]:
+    """Return the bounds from a comparison. A text such as a date stands for its whole period."""
     if not isinstance(text, str) or not _TIME.fullmatch(text):
-        return
-    start = text.removesuffix("Z")
+        return frozenset()
+    start, facts = text.removesuffix("Z"), []
     if operator not in {"<", "<="}:
-        yield Fact(column, "since", start)
+        facts.append(Fact(column.name, "since", start))
     if operator not in {">", ">="}:
-        yield Fact(column, "until", start if operator == "<" else start + _END_OF_PERIOD)
+        facts.append(
+            Fact(column.name, "until", start if operator == "<" else start + _END_OF_PERIOD)
+        )
+    return frozenset((column, fact) for fact in facts)

@@ -7,7 +7,7 @@ a scope is the whole table, because a missing note is worse than a needless one.
 :func:`list_compared_names` finds the names that any statement asks for, however complex it is.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
@@ -16,7 +16,8 @@ import apsw
 
 from inspect_db.schema import schema_objects
 from inspect_db.sql.conditions import Fact, list_reads, read_text
-from inspect_db.syntax.lexer import literals_of, tokens_of, words_of
+from inspect_db.syntax.lexer import literals_of
+from inspect_db.syntax.structure import Statement, read_statement
 from inspect_db.values import SqlName, SqlValue, from_name, to_sql_name
 
 type NameField = Literal["topic", "group", "transaction"]
@@ -28,12 +29,6 @@ _FIELDS: Final[dict[str, tuple[NameField, ...]]] = {
     "transactional_id": ("transaction",),
     "who": ("group", "transaction"),
 }
-#: The common table expression in the statement behind a topic's list of records.
-LISTED: Final = "listed"
-#: Next to one of these words, a column or a text is only a part of what is compared.
-_OPERATORS: Final = frozenset(("||", "->", "->>", "+", "-", "collate"))
-_EQUALS: Final = frozenset(("=", "==", "is"))
-_DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +109,7 @@ def read_statement_scope(sql: str, values: Mapping[str, object]) -> StatementSco
     topics = {it.topic for _, table, it in reads if "topic" in schema_objects()[table].columns}
     # The other parameters are left out, because those of a table page differ for each page, and its
     # notes are cached by their scope.
-    compared = _find_comparisons(words_of(sql), _read_texts(sql, values))
+    compared = _find_comparisons(read_statement(sql), values)
     return StatementScope(
         topic=topics.pop() if len(topics) == 1 else None,
         reads=reads,
@@ -141,70 +136,27 @@ def list_compared_names(sql: str, values: Mapping[str, object]) -> list[Compared
 
     A name that the statement excludes with ``not`` is left out.
     """
-    if _FIELDS.keys().isdisjoint(words := words_of(sql)):
-        return []
-    compared = _find_comparisons(words, _read_texts(sql, values))
-    return [item for item in compared if not _is_negated(words, item.place)]
-
-
-def _read_texts(sql: str, values: Mapping[str, object]) -> list[SqlName | None]:
-    return [read_text(token[0], values) for token in tokens_of(sql)]
+    statement = read_statement(sql)
+    negated: set[int] = set()
+    for index, word in enumerate(statement.words):
+        if word == "not" and index not in negated:
+            negated.update(range(index + 1, statement.after(index + 1)))
+    return list(_find_comparisons(statement, values, negated))
 
 
 def _find_comparisons(
-    words: Sequence[str], texts: Sequence[SqlName | None]
+    statement: Statement, values: Mapping[str, object], skipped: Container[int] = ()
 ) -> Iterator[ComparedName]:
-    """Yield each whole text that must equal a column with names."""
-    # Empty words are the neighbours at both ends.
-    words, texts = [*words, "", "", ""], [*texts, None, None, None]
-    for place, column in enumerate(words):
-        if column not in _FIELDS or texts[place] is not None:
+    """Yield each text that must equal a column with names, unless its comparison is ``skipped``."""
+    for left, operator, right in sorted(statement.comparisons, key=lambda it: it.left.start):
+        if left.start in skipped:
             continue
-        start = _skip_qualifiers(words, place)
-        if words[start - 1] in _OPERATORS or words[place + 1] in _OPERATORS:
-            continue
-        operands = []
-        if words[place + 1] in _EQUALS:
-            operands = [place + 2]
-        elif words[place + 1 : place + 3] == ["in", "("]:
-            operands = list(_find_list_items(words, place + 2))
-        elif words[start - 1] in _EQUALS:
-            operands = [start - 2]
-        for index in operands:
-            is_whole = _OPERATORS.isdisjoint((words[index - 1], words[index + 1]))
-            if is_whole and (name := texts[index]) is not None:
-                yield ComparedName(place, column, name)
-
-
-def _skip_qualifiers(words: Sequence[str], place: int) -> int:
-    """Return where a column begins, if it is written like ``main.records.topic``."""
-    while place >= 2 and words[place - 1] == ".":
-        place -= 2
-    return place
-
-
-def _find_list_items(words: Sequence[str], opening: int) -> Iterator[int]:
-    """Yield the place of the first word of each item in the brackets that open at ``opening``."""
-    depth = 0
-    for index in range(opening, len(words) - 2):
-        depth += _DEPTH.get(words[index], 0)
-        if not depth or words[index] == "select":
-            return
-        if depth == 1 and words[index] in {"(", ","}:
-            yield index + 1
-
-
-def _is_negated(words: Sequence[str], place: int) -> bool:
-    """Does ``not`` stand before the comparison of this column, or before a bracket around it?"""
-    start = _skip_qualifiers(words, place)
-    if start >= 2 and words[start - 1] in _EQUALS:
-        start -= 2
-    if words[start - 1] == "not":
-        return True
-    depth = 0
-    for index in range(start - 1, 0, -1):
-        depth += (words[index] == ")") - (words[index] == "(")
-        if depth < 0 and words[index - 1] == "not":
-            return True
-        depth = max(depth, 0)
-    return False
+        if operator == "in":
+            pairs = [(left, item) for item in statement.list_items(right)]
+        else:
+            pairs = [(left, right), (right, left)] if operator in {"=", "==", "is"} else []
+        for one, other in pairs:
+            column = statement.column(one)
+            name = read_text(statement, other, values)
+            if column and column.name in _FIELDS and name is not None:
+                yield ComparedName(one[-1], column.name, name)

@@ -1,44 +1,25 @@
-"""Find the comparisons, queries and aliases of a statement, for SQLite and DuckDB.
+"""Find the selects of a statement, with their result columns, tables and ``with`` clauses.
 
-This is no full parser. It accepts any text, and leaves syntax errors to the database. A *span* is
-a range of indexes into the tokens.
+Every check of a user's SQL gets this structure from :func:`read_statement`. Like
+:mod:`inspect_db.syntax.expressions`, this module accepts any text.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from functools import cached_property, lru_cache
+from typing import Final, Literal, NamedTuple
 
-from inspect_db.syntax.lexer import tokens_of
+from inspect_db.schema import schema_objects
+from inspect_db.syntax.expressions import CLAUSES, COMPOUNDS, JOIN_KINDS, Expressions
 
-EQUAL: Final = frozenset(("=", "==", "is", "in", "when"))
-UNEQUAL: Final = frozenset(("<>", "!=", "is not", "not in"))
-ORDER: Final = frozenset(("<", "<=", ">", ">="))
-PATTERNS: Final = frozenset(("like", "glob"))
-_BINARY: Final = frozenset(("||", "->", "->>", "+", "-", "*", "/", "%", "&", "|", "<<", ">>"))
-_COMPOUND: Final = frozenset(("union", "intersect", "except"))
-_AFTER_FROM: Final = frozenset(("where", "group", "having", "window", "qualify", "order", "limit"))
-_JOIN: Final = frozenset(("join", "left", "right", "full", "inner", "outer", "cross", "natural"))
-_KEYWORDS: Final = frozenset(
-    {"select", "distinct", "all", "from", "on", "using", "by", "as", "with", "values", "escape"}
-    | {"and", "or", "not", "is", "in", "between", "when", "then", "else", "end"}
-    | PATTERNS
-    | _COMPOUND
-    | _AFTER_FROM
-    | _JOIN
-)
-#: Words that form one value with the literal after them.
-_TYPED_LITERALS: Final = frozenset(("x", "date", "timestamp", "timestamptz"))
+_QUERY_STARTS: Final = frozenset(("select", "values", "with", "from"))
+#: These joins keep rows that fail earlier conditions. The last four are DuckDB's.
+_OTHER_JOINS: Final = frozenset(("right", "full", "anti", "semi", "asof", "positional"))
+_AFTER_ALIAS: Final = frozenset(("on", "using", "indexed", "not"))
 
-
-class Comparison(NamedTuple):
-    """``left operator right``. A ``between`` is two comparisons, and ``in`` has its list as right.
-
-    The operator ``when`` stands for ``case left when right``.
-    """
-
-    left: range
-    operator: str
-    right: range
+#: ``other`` also stands for a join in brackets, and for unknown syntax.
+type Join = Literal["inner", "left", "other"]
 
 
 class Item(NamedTuple):
@@ -49,246 +30,173 @@ class Item(NamedTuple):
 
 
 class Source(NamedTuple):
-    """An entry of a ``from`` clause. ``query`` is the span of a subquery."""
+    """An entry of a ``from`` clause. Without an alias of its own, ``alias`` is the ``table``.
 
-    alias: str
+    ``span`` is the name with its schema. A subquery has its ``query`` instead.
+    """
+
     schema: str
     table: str
-    query: range | None
+    alias: str = ""
+    span: range = range(0)
+    query: range | None = None
+    is_function: bool = False
+    has_alias: bool = False
+    join: Join = "inner"
+    on: range = range(0)
+    using: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+class CommonTable(NamedTuple):
+    """A table of a ``with`` clause. ``columns`` is empty unless the clause lists them."""
+
+    columns: tuple[str, ...]
+    query: range
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Select:
-    """One part of a compound query, or one row of ``values``."""
+    """One part of a compound query, or one row of ``values``.
+
+    It can refer to the sources of ``outer``. It ``is_table`` in a ``from`` or ``with`` clause.
+    """
 
     span: range
     items: list[Item]
     sources: list[Source]
+    where: range
+    outer: Select | None
+    is_table: bool
 
 
-class Statement:
-    """The structure of one statement.
+@lru_cache(maxsize=32)  # some thirty checks look at each statement
+def read_statement(sql: str) -> Statement:
+    """Return the structure of a statement. It is shared, so the caller must not change it."""
+    return Statement(sql)
 
-    ``words`` has the tokens in lower case and with their quotes, so that no name is a keyword.
-    """
+
+def sources_of(sql: str) -> list[tuple[str, str]]:
+    """The schema and name of everything that a ``from`` clause names."""
+    named = (it for it in read_statement(sql).sources if it.query is None)
+    return list(dict.fromkeys((it.schema or "main", it.table) for it in named))
+
+
+def tables_of(sql: str) -> list[tuple[str, str]]:
+    """The schema and name of each documented table or view in a ``from`` clause."""
+    return [(schema, name) for schema, name in sources_of(sql) if name in schema_objects()]
+
+
+class Statement(Expressions):
+    """The structure of one statement."""
 
     def __init__(self, sql: str) -> None:
-        self.sql = sql
-        self.tokens = list(tokens_of(sql))
-        self.span = range(len(self.tokens))
-        # The empty words are the neighbours of the last tokens and, by index -1, of the first.
-        self.words = [token[0].lower() for token in self.tokens] + [""] * 4
-        #: The index of the partner of each ``(`` and ``case``.
-        self._closing: dict[int, int] = {}
-        opened = []
-        for index in self.span:
-            word = "" if self.words[index - 1] == "." else self.words[index]
-            if word in {"(", "case"}:
-                opened.append(index)
-            elif opened and (self.words[opened[-1]], word) in {("(", ")"), ("case", "end")}:
-                self._closing[opened.pop()] = index
-        self._levels = [self.span, *map(self.inside, self._closing)]
-        self._selects = {span: list(self._read_selects(span)) for span in self._levels}
+        super().__init__(sql)
+        #: All selects, the outer ones first.
+        self.selects: list[Select] = []
+        #: For each level with a ``with`` clause, its tables by name.
+        self.common_tables: dict[range, dict[str, CommonTable]] = {}
+        self._parts: dict[range, list[Select]] = {}
+        #: For each level, the select whose sources it sees.
+        self._outer: dict[range, Select | None] = {self.span: None}
+        self._table_queries: set[range] = set()
+        self._read_query(self.span)
+        for opening in sorted(self._closing):
+            level = self.inside(opening)
+            self._outer.setdefault(level, self._find_select(opening))
+            if self.words[opening] == "(":
+                self._read_query(level)
 
-    def text(self, span: range) -> str:
-        """The SQL of a span, as it was typed."""
-        return self.sql[self.tokens[span[0]].start() : self.tokens[span[-1]].end()] if span else ""
+    @cached_property
+    def sources(self) -> list[Source]:
+        """The sources of all selects, in the order of the text."""
+        sources = (source for select in self.selects for source in select.sources)
+        return sorted(sources, key=lambda source: source.span.start)
 
-    def name(self, index: int) -> str:
-        """A name without its quotes."""
-        return self.words[index].strip("\"`[]'")
+    def parts_of(self, query: range) -> list[Select]:
+        """The selects of a level. There are none if it is no query."""
+        return self._parts.get(query, [])
 
-    def after(self, index: int) -> int:
-        """The index behind a token, or behind all that it opens."""
-        return self._closing.get(index, index) + 1
+    def list_items(self, span: range) -> list[range]:
+        """The items of a list in brackets. There are none if the span is anything else."""
+        inside = self.inside(span.start)
+        return self.split(inside) if self.is_bracket(span) and not self.parts_of(inside) else []
 
-    def inside(self, opening: int) -> range:
-        """The span between a bracket and its partner."""
-        return range(opening + 1, self._closing.get(opening, opening + 1))
+    def selects_around(self, index: int) -> Iterator[Select]:
+        """The selects whose sources a token can refer to, from the innermost one outwards."""
+        select = self._find_select(index)
+        while select:
+            yield select
+            select = select.outer
 
-    def top_level(self, span: range) -> Iterator[int]:
-        """The indexes of a span, with only the first one of each pair of brackets."""
-        index = span.start
-        while index < span.stop:
-            yield index
-            index = self.after(index)
-
-    def split(self, span: range, separators: frozenset[str] = frozenset(",")) -> list[range]:
-        """The parts of a span between the separators that are in no brackets."""
-        cuts = [index for index in self.top_level(span) if self.words[index] in separators]
-        pairs = zip([span.start - 1, *cuts], [*cuts, span.stop], strict=True)
-        return [range(before + 1, stop) for before, stop in pairs]
-
-    def is_bracket(self, span: range) -> bool:
-        """Is the whole span in one pair of brackets?"""
-        return self.words[span.start] == "(" and self.after(span.start) == span.stop
-
-    # -- expressions ---------------------------------------------------------------------------
-
-    def terms(self, start: int) -> list[range]:
-        """The terms of the operand at ``start``. An operator such as ``+`` stands between two."""
-        terms = []
-        while (stop := self._term_end(start)) > start:
-            terms.append(range(start, stop))
-            if self.words[stop] not in _BINARY:
-                break
-            start = stop + 1
-        return terms
-
-    def operand(self, start: int) -> range:
-        """The operand that begins at ``start``. It is empty if there is none."""
-        terms = self.terms(start)
-        return range(start, terms[-1].stop if terms else start)
-
-    def _term_end(self, start: int) -> int:
-        words, index = self.words, start
-        while words[index] in {"+", "-", "~"}:
-            index += 1
-        word = words[index]
-        if word in {"(", "case"}:
-            index = self.after(index)
-        elif word == "interval" and words[index + 1][:1] in {"'", "(", *"0123456789"}:
-            index = self.after(index + 1)
-            index += self._is_name(index)  # the unit
-        elif word in _TYPED_LITERALS and words[index + 1].startswith("'"):
-            index += 2
-        elif self._is_name(index) or (word in {"left", "right"} and words[index + 1] == "("):
-            index += 1
-            while words[index] == "." and words[index + 1]:
-                index += 2
-            if words[index] == "(":
-                index = self.after(index)
-                while words[index] in {"filter", "over"} and words[index + 1]:
-                    index = self.after(index + 1)
-        else:
-            return start
-        while True:
-            if words[index] == "collate" and words[index + 1]:
-                index += 2
-            elif words[index] == words[index + 1] == ":" and words[index + 2]:
-                index += 3
-            elif words[index] == ":" and words[index + 1].startswith(":"):  # DuckDB's ::type
-                index += 2
-            else:
-                return index
-
-    def _is_name(self, index: int) -> bool:
-        """Is this a name, a literal or a parameter?"""
-        word = self.words[index]
-        is_word = word[-1:].isalnum() or word.endswith(tuple("_$'\"`]?"))
-        return is_word and word not in _KEYWORDS
-
-    def calls(self) -> Iterator[tuple[str, list[range]]]:
-        """The name and the arguments of each call of a function."""
-        for opening in self._closing:
-            if self.words[opening] == "(" and self._is_name(opening - 1):
-                yield self.words[opening - 1], self.split(self.inside(opening))
-
-    def comparisons(self) -> Iterator[Comparison]:
-        """All comparisons, the inner ones before those that contain them."""
-        for level in (*self._levels[1:], self.span):
-            if self.words[level.start - 1] == "case" and (base := self.operand(level.start)):
-                for index in self.top_level(level):
-                    if self.words[index] == "when":
-                        yield Comparison(base, "when", self.operand(index + 1))
-            index = level.start
-            while index < level.stop:
-                left = self.operand(index)
-                found = self._read_comparisons(left) if left else []
-                yield from (comparison for comparison in found if comparison.right)
-                index = max(found[-1].right.stop if found else left.stop, index + 1)
-
-    def _read_comparisons(self, left: range) -> list[Comparison]:
-        words, index = self.words, left.stop
-        is_negated = words[index] == "not"
-        index += is_negated
-        operator = words[index]
-        if operator == "between":
-            low = self.operand(index + 1)
-            return [Comparison(left, ">=", low), Comparison(left, "<=", self.operand(low.stop + 1))]
-        if operator == "is":
-            is_negated = words[index + 1] == "not"
-            index += is_negated
-            if words[index + 1 : index + 3] == ["distinct", "from"]:
-                is_negated, index = not is_negated, index + 2
-            operator = "is not" if is_negated else "is"
-        elif operator == "in" and is_negated:
-            operator = "not in"
-        elif operator == "when" or operator not in EQUAL | UNEQUAL | ORDER | PATTERNS:
-            return []
-        right = self.operand(index + 1)
-        if operator not in ORDER and words[right.stop] in ORDER:  # which binds more tightly
-            return []
-        return [Comparison(left, operator, right)]
-
-    # -- queries -------------------------------------------------------------------------------
-
-    def selects(self, query: range) -> list[Select]:
-        """The parts of the query that fills a statement or a pair of brackets, if it is one."""
-        return self._selects.get(query, [])
-
-    def all_selects(self) -> list[Select]:
-        """The parts of all queries of the statement."""
-        return [select for selects in self._selects.values() for select in selects]
-
-    def selects_around(self, index: int) -> list[Select]:
-        """The queries that contain a token, from the innermost one outwards."""
-        found = (select for select in self.all_selects() if index in select.span)
-        return sorted(found, key=lambda select: len(select.span))
-
-    def find_common_table(self, name: str, index: int) -> tuple[list[str], range] | None:
-        """The listed columns and the query of the ``with`` table that is visible at ``index``."""
-        for level in sorted((it for it in self._levels if index in it), key=len):
-            for start in self.top_level(level):
-                if self.name(start) == name and self.words[start - 1] in {"with", "recursive", ","}:
-                    columns, position = self._read_column_list(start + 1)
-                    if self.words[position] != "as":
-                        continue
-                    while self.words[position] in {"as", "not", "materialized"}:
-                        position += 1
-                    if self.words[position] == "(":
-                        return columns, self.inside(position)
+    def find_common_table(self, source: Source) -> CommonTable | None:
+        """The table of a ``with`` clause that a source means."""
+        index = source.span.start if self.common_tables and not source.schema else -1
+        while index >= 0:
+            level = self.levels[index]
+            if table := self.common_tables.get(level, {}).get(source.table):
+                return table
+            index = level.start - 1
         return None
 
-    def list_view_columns(self) -> list[str]:
+    def list_view_columns(self) -> tuple[str, ...]:
         """The names in ``create view NAME (a, b) as``."""
-        for index in self.top_level(self.span):
-            if self.words[index] in {"(", "as"}:
-                return self._read_column_list(index)[0]
-        return []
+        found = self.find(self.span, ("(", "as"))
+        return self._read_names(found[0]) if found else ()
 
-    def _read_column_list(self, index: int) -> tuple[list[str], int]:
-        if self.words[index] != "(":
-            return [], index
-        return [self.name(part.start) for part in self.split(self.inside(index))], self.after(index)
+    def _find_select(self, index: int) -> Select | None:
+        level = self.levels[index]
+        parts = self.parts_of(level)
+        count = bisect_right(parts, index, key=lambda select: select.span.start)
+        return parts[count - 1] if count and index in parts[count - 1].span else self._outer[level]
 
-    def _read_selects(self, level: range) -> Iterator[Select]:
-        for part in self.split(level, _COMPOUND):
-            starts = (
-                index
-                for index in self.top_level(part)
-                if self.words[index] in {"select", "values", "from"}
-                and self.words[index - 1] != "distinct"
-            )
-            if (start := next(starts, None)) is None:
-                continue
-            span = range(start, part.stop)
-            if self.words[start] == "values":
-                for row in self.split(span[1:]):
-                    cells = enumerate(self.split(self.inside(row.start)), 1)
-                    yield Select(row, [Item(f"column{n}", cell) for n, cell in cells], [])
-                continue
-            head = self.split(span, _AFTER_FROM)[0]
-            froms = (
-                index
-                for index in self.top_level(head)
-                if self.words[index] == "from" and self.words[index - 1] != "distinct"
-            )
-            stop = next(froms, head.stop)
-            first = start + 1 + (self.words[start + 1] in {"distinct", "all"})
-            items = [self._read_item(it) for it in self.split(range(first, stop)) if it]
-            sources = list(self._read_sources(range(stop + 1, head.stop)))
-            yield Select(span, items or [Item("*", range(0))], sources)
+    def _read_names(self, opening: int) -> tuple[str, ...]:
+        """The names in the list that begins at ``opening``, if one does."""
+        items = self.split(self.inside(opening)) if self.words[opening] == "(" else []
+        return tuple(self.name(item.start) for item in items)
+
+    def _read_query(self, level: range) -> None:
+        if not self.find(level, _QUERY_STARTS):
+            return
+        selects = self._parts[level] = []
+        for part in self.split(level, COMPOUNDS):
+            # ``is distinct from`` and ``within group`` begin no clause.
+            starts = self.find(part, CLAUSES)
+            starts = [it for it in starts if self.words[it - 1] not in {"distinct", "within"}]
+            if starts and self.words[starts[0]] in _QUERY_STARTS:
+                self._read_common_tables(level, range(part.start, starts[0]))
+                selects += self._read_selects(level, range(starts[0], part.stop), starts)
+        self.selects += selects
+
+    def _read_common_tables(self, level: range, prefix: range) -> None:
+        for start in self.find(prefix, ("with",)):
+            start += 1 + (self.words[start + 1] == "recursive")
+            for entry in self.split(range(start, prefix.stop)):
+                if brackets := self.find(entry, ("(",)):
+                    table = CommonTable(
+                        self._read_names(entry.start + 1), self.inside(brackets[-1])
+                    )
+                    self.common_tables.setdefault(level, {})[self.name(entry.start)] = table
+                    self._table_queries.add(table.query)
+
+    def _read_selects(self, level: range, span: range, starts: list[int]) -> Iterator[Select]:
+        """Read one part of a compound query, whose clauses begin at ``starts``."""
+        outer, is_table, absent = self._outer[level], level in self._table_queries, range(0)
+        clauses = {self.words[it.start - 1]: it for it in self.cut(span, starts)[1:]}
+        if self.words[span.start] == "values":
+            for row in self.split(clauses["values"]):
+                cells = enumerate(self.split(self.inside(row.start)), 1)
+                items = [Item(f"column{number}", cell) for number, cell in cells]
+                yield Select(row, items, [], absent, outer, is_table)
+            return
+        columns = clauses.get("select", absent)
+        if self.words[columns.start] in {"distinct", "all"}:
+            columns = columns[1:]
+        items = [self._read_item(it) for it in self.split(columns) if it] or [Item("*", absent)]
+        sources = self._read_sources(clauses.get("from", absent))
+        for query in filter(None, (source.query for source in sources)):
+            self._outer[query] = outer  # it does not see its neighbours
+            self._table_queries.add(query)
+        yield Select(span, items, sources, clauses.get("where", absent), outer, is_table)
 
     def _read_item(self, span: range) -> Item:
         last = span[-1]
@@ -298,23 +206,58 @@ class Statement:
             return Item(self.name(last), span[:-2])
         if self.operand(span.start).stop == last and len(span) > 1:  # an alias without ``as``
             return Item(self.name(last), span[:-1])
-        is_column = len(span) == 1 or (len(span) <= 5 and self.words[last - 1] == ".")
-        return Item(self.name(last) if is_column else self.text(span).lower(), span)
+        return Item(self.name(last) if self.column(span) else self.text(span).lower(), span)
 
-    def _read_sources(self, clause: range) -> Iterator[Source]:
-        for entry in filter(None, self.split(clause, frozenset((",", "join")))):
-            index, schema, table, query = entry.start, "", "", None
-            if self.words[index] == "(":
-                query = self.inside(index)
-                if self.words[query.start] not in {"select", "values", "with", "from"}:
-                    yield from self._read_sources(query)
-                    continue
-            else:
-                if self.words[index + 1] == ".":
-                    schema, index = self.name(index), index + 2
-                table = self.name(index)
-                index += self.words[index + 1] == "("  # a table-valued function
-            index = self.after(index)
-            index += self.words[index] == "as"
-            has_alias = index < entry.stop and self._is_name(index)
-            yield Source(self.name(index) if has_alias else table, schema, table, query)
+    def _read_sources(self, clause: range) -> list[Source]:
+        sources, clauses = [], [clause]
+        for joins in clauses:  # each join in brackets makes the list grow
+            for entry in filter(None, self.split(joins, (",", "join"))):
+                if (
+                    self.words[entry.start] == "("
+                    and self.words[entry.start + 1] not in _QUERY_STARTS
+                ):
+                    clauses.append(self.inside(entry.start))
+                else:
+                    source = self._read_source(entry)
+                    sources.append(source if joins is clause else source._replace(join="other"))
+        return sorted(sources, key=lambda source: source.span.start)
+
+    def _read_source(self, entry: range) -> Source:
+        words, start = self.words, entry.start
+        if words[start] == "(":
+            source = Source("", "", span=entry[:0], query=self.inside(start))
+        elif words[start + 1] == "." and len(entry) > 2:
+            source = Source(self.name(start), self.name(start + 2), span=entry[:3])
+        else:
+            source = Source("", self.name(start), span=entry[:1])
+        index = source.span.stop
+        has_brackets = words[index] == "("
+        index = self.after(index) if has_brackets else index
+        index += words[index] == "as"
+        # The words before the next ``join`` are at the end of this entry.
+        rest = range(index, self._skip_join_kinds(entry.stop))
+        has_alias = bool(rest) and words[index] not in _AFTER_ALIAS
+        rest = rest[has_alias:]
+        is_known = not rest or words[rest.start] in _AFTER_ALIAS
+        on, using = self.find(rest, ("on",)), self.find(rest, ("using",))
+        return source._replace(
+            alias=self.name(index) if has_alias else source.table,
+            is_function=has_brackets and source.query is None,
+            has_alias=has_alias,
+            join=self._read_join(start) if is_known else "other",
+            on=range(on[0] + 1, rest.stop) if on else range(0),
+            using=self._read_names(using[0] + 1) if using else (),
+        )
+
+    def _read_join(self, start: int) -> Join:
+        """How the source at ``start`` is joined to those before it."""
+        if self.words[start - 1] != "join":
+            return "inner"
+        kinds = {self.words[start - 2], *self.words[self._skip_join_kinds(start - 1) : start - 1]}
+        return "other" if kinds & _OTHER_JOINS else "left" if "left" in kinds else "inner"
+
+    def _skip_join_kinds(self, stop: int) -> int:
+        """Go back from ``stop`` over words such as ``left outer``."""
+        while self.words[stop - 1] in JOIN_KINDS:
+            stop -= 1
+        return stop

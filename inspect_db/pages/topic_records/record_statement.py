@@ -23,7 +23,6 @@ from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.literals import avoid_escapes, can_spell, quote_value
-from inspect_db.sql.scope import LISTED
 from inspect_db.values import SqlName, to_sql_name
 
 NOT_JSON: Final = "not_json"
@@ -184,10 +183,10 @@ def write_statement(
     conditions = wanted.list_payload_conditions()
     write_source = _write_reversed_source if wanted.newest else _write_source
     source = indent(write_source(log, wanted.list_row_conditions(), log.times.conditions), "    ")
-    listed = f"with {LISTED} as (\n    select {', '.join([*_COLUMNS, *time_column])}"
+    listed = f"with listed as (\n    select {', '.join([*_COLUMNS, *time_column])}"
     if not (reads_files or log.has_whole_payloads or conditions or wanted.fields or wanted.paths):
         # A statement fails if it names a payload that is absent, and this list needs none.
-        return f"{listed}\n{source}\n)\nselect * from {LISTED}"
+        return f"{listed}\n{source}\n)\nselect * from listed"
     lines = [
         f"{listed},",
         f"        {content} as content",
@@ -198,7 +197,7 @@ def write_statement(
         "    -- Payloads that are not JSON, such as those with NaN, do not count in a sum.",
         "    select *,",
         indent(_DECODED, " " * 8),
-        f"    from {LISTED}",
+        "    from listed",
         ")",
         "select",
         indent(",\n".join(columns), "    "),

@@ -33,12 +33,12 @@ from inspect_db.sql.times.forms import (
     is_dated,
     shape_of,
 )
-from inspect_db.syntax.lexer import sources_of, words_of
-from inspect_db.syntax.structure import EQUAL, ORDER, PATTERNS, UNEQUAL, Comparison, Statement
+from inspect_db.syntax.expressions import EQUAL, MIRRORED, ORDER, PATTERNS, UNEQUAL, Comparison
+from inspect_db.syntax.lexer import words_of
+from inspect_db.syntax.structure import read_statement, sources_of
 from inspect_db.user_times import Period, parse_period
 from inspect_db.values import to_sql_time
 
-_MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 #: The operators that need the beginning of a period. The others in ``ORDER`` need its end.
 _FROM_BEGINNING: Final = frozenset((">=", "<"))
 #: The operator for a time that is only an alternative to a column, as in ``max(at, T)``.
@@ -94,10 +94,10 @@ def convert_times(
 
     ``connection`` tells the forms of a user's own tables. It is ``None`` for DuckDB.
     """
-    if not _may_have_times(words_of(sql), values):
+    if not _may_have_times(sql, values):
         return ConvertedStatement(sql, {}, ())
     try:
-        forms = Forms(Statement(sql), values, connection)
+        forms = Forms(read_statement(sql), values, connection)
         converter = _Converter(forms)
         converter.run()
         return ConvertedStatement(*converter.write(), tuple(_notes_on_views(forms)))
@@ -105,14 +105,14 @@ def convert_times(
         raise QueryError("the statement is nested too deeply to check its times") from None
 
 
-def _may_have_times(words: Sequence[str], values: Mapping[str, object]) -> bool:
+def _may_have_times(sql: str, values: Mapping[str, object]) -> bool:
     """A quick test, which spares most statements the analysis."""
-    names = {word.strip("'") for word in words}
+    names = {word.strip("'") for word in words_of(sql)}
     return (
         any(name in _TIME_FUNCTIONS or name.startswith("current_") for name in names)
         or any(column_kind(name) == "time" for name in names)
         or any(isinstance(it, str) and TIME_LIKE.match(it) for it in (*names, *values.values()))
-        or any(table not in schema_objects() for _, table in sources_of(words))
+        or any(table not in schema_objects() for _, table in sources_of(sql))
     )
 
 
@@ -136,7 +136,7 @@ class _Converter:
         self._forms = forms
         self._statement = forms.statement
         self._may_change = may_change
-        self._comparisons = list(forms.statement.comparisons())
+        self._comparisons = forms.statement.comparisons
         #: The new SQL of each value, or ``None`` if a comparison needs the value as it is.
         self._values: dict[range, str | None] = {}
         #: The equalities that become ranges: the span, its column, its operator and the ranges.
@@ -148,7 +148,7 @@ class _Converter:
         place = range(0)
         try:
             for comparison in self._comparisons:
-                place = range(comparison.left.start, comparison.right.stop)
+                place = comparison.span
                 self._check_comparison(comparison)
             for function, arguments in statement.calls():
                 place = range(arguments[0].start - 2, arguments[-1].stop + 1)
@@ -205,9 +205,8 @@ class _Converter:
             if not statement.is_bracket(right):
                 self._check_rows(forms.of_row(left), _EXACTLY, forms.of_table(right))
                 return
-            if not statement.selects(statement.inside(right.start)):
-                candidates = statement.split(statement.inside(right.start))
-        whole = range(left.start, right.stop)
+            candidates = statement.list_items(right) or candidates
+        whole = comparison.span
         if operator in EQUAL | UNEQUAL and operator != _EXACTLY:
             if self._widen_equality(whole, left, operator, candidates):
                 return
@@ -296,7 +295,7 @@ class _Converter:
             right = self._sample(right)
         for own, own_operator, other in (
             (left, operator, right),
-            (right, _MIRRORED.get(operator, operator), left),
+            (right, MIRRORED.get(operator, operator), left),
         ):
             for form in other:
                 if isinstance(form, Value):

@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple
 from inspect_db.schema import SqlConnection, quote_name, schema_objects
 from inspect_db.schema.columns import NUMBERS, column_kind
 from inspect_db.sql.user_tables import is_foreign, list_schemas
-from inspect_db.syntax.structure import Select, Source, Statement
+from inspect_db.syntax.structure import Select, Source, Statement, read_statement
 
 STORED: Final = "0000-00-00T00:00:00.000000000Z"
 _DAY: Final = "0000-00-00"
@@ -121,7 +121,7 @@ class Forms:
         self.views = {} if views is None else views
         self._values = values
         self._known: dict[range, list[Form]] = {}
-        self._tables: dict[tuple[Source, range], list[_Column]] = {}
+        self._tables: dict[Source, list[_Column]] = {}
 
     def of(self, span: range) -> list[Form]:
         """The forms of an operand."""
@@ -132,24 +132,22 @@ class Forms:
 
     def of_row(self, span: range) -> list[list[Form]]:
         """The forms of each value of a row, such as ``(a, b)``. Any other operand has one value."""
-        statement = self.statement
-        if not statement.is_bracket(span):
+        if not self.statement.is_bracket(span):
             return [self.of(span)]
-        inside = statement.inside(span.start)
-        if statement.selects(inside):
-            return [column.forms() for column in self._query_columns(inside)]
-        return [self.of(part) for part in statement.split(inside)]
+        if items := self.statement.list_items(span):
+            return [self.of(item) for item in items]
+        return [column.forms() for column in self._query_columns(span[1:-1])]
 
     def of_table(self, span: range) -> list[list[Form]]:
         """The forms of each column of the table in ``in NAME``."""
         name = self.statement.name(span[-1])
         schema = self.statement.name(span[0]) if len(span) == 3 else ""
-        return [it.forms() for it in self._source_columns(Source(name, schema, name, None), span)]
+        return [it.forms() for it in self._source_columns(Source(schema, name, span=span))]
 
     def read_sources(self) -> None:
         """Fill ``views`` with those that the statement reads, even if it compares nothing."""
-        for select in self.statement.all_selects():
-            self._all_columns(select, "")
+        for source in self.statement.sources:
+            self._source_columns(source)
 
     def sample(self, column: UserColumn) -> list[Form]:
         """The forms of the times and numbers among the first values of a user's column."""
@@ -237,7 +235,7 @@ class Forms:
     def _of_case(self, inside: range) -> list[Form]:
         statement = self.statement
         forms: list[Form] = []
-        parts = statement.split(inside, frozenset(("when", "then", "else")))
+        parts = statement.split(inside, ("when", "then", "else"))
         for before, part in pairwise(parts):
             # This is how a statement passes on only what it has found to be a stored time.
             guard = f"{statement.text(part)} glob '{STORED.replace('0', '?')}'"
@@ -261,7 +259,7 @@ class Forms:
         if statement.words[inside.start] == "distinct":
             inside = inside[1:]
         if function in {"cast", "try_cast"}:
-            operand, *rest = statement.split(inside, frozenset(("as",)))
+            operand, *rest = statement.split(inside, ("as",))
             return self._of_cast(self.of(operand), statement.words[rest[0].start]) if rest else []
         if function in _NUMERIC:
             return ["number"]
@@ -330,8 +328,6 @@ class Forms:
         name = statement.name(span[-1])
         qualifier = statement.name(span[-3]) if len(span) > 2 else ""
         for select in statement.selects_around(span.start):
-            if any(span.start in (source.query or ()) for source in select.sources):
-                continue  # a subquery in ``from`` does not see its neighbours
             for column in self._all_columns(select, qualifier):
                 if column.name == name:
                     return column.forms()
@@ -345,13 +341,13 @@ class Forms:
             column
             for source in select.sources
             if qualifier in {"", source.alias}
-            for column in self._source_columns(source, select.span)
+            for column in self._source_columns(source)
         ]
 
     def _query_columns(self, query: range, names: Sequence[str] = ()) -> list[_Column]:
         """The result columns of a query. ``names`` replace their own."""
         parts = []
-        for select in self.statement.selects(query):
+        for select in self.statement.parts_of(query):
             columns = []
             for name, span in select.items:
                 if name == "*":
@@ -375,19 +371,18 @@ class Forms:
         names = names or [column.name for part in parts[:1] for column in part]
         return [_Column(name, partial(collect, index)) for index, name in enumerate(names)]
 
-    def _source_columns(self, source: Source, place: range) -> list[_Column]:
-        key = source, place
-        if key not in self._tables:
-            self._tables[key] = []  # a recursive query finds itself
-            self._tables[key] = self._read_source(source, place)
-        return self._tables[key]
+    def _source_columns(self, source: Source) -> list[_Column]:
+        if source not in self._tables:
+            self._tables[source] = []  # a recursive query finds itself
+            self._tables[source] = self._read_source(source)
+        return self._tables[source]
 
-    def _read_source(self, source: Source, place: range) -> list[_Column]:
+    def _read_source(self, source: Source) -> list[_Column]:
         statement, table = self.statement, source.table
         if source.query is not None:
             return self._query_columns(source.query)
-        if not source.schema and (common := statement.find_common_table(table, place.start)):
-            return self._query_columns(common[1], common[0])
+        if common := statement.find_common_table(source):
+            return self._query_columns(common.query, common.columns)
         if table in {"json_each", "json_tree"}:
             return [_Column(name, lambda: ["json"]) for name in ("value", "atom")]
         is_documented = table in schema_objects()
@@ -425,7 +420,7 @@ class Forms:
 
     def _read_view(self, schema: str, name: str, sql: str) -> list[_Column]:
         if (schema, name) not in self.views:
-            self.views[schema, name] = Forms(Statement(sql), {}, self.connection, self.views)
+            self.views[schema, name] = Forms(read_statement(sql), {}, self.connection, self.views)
         view = self.views[schema, name]
 
         def without_spans(column: _Column) -> list[Form]:

@@ -35,8 +35,6 @@ from inspect_db.values import SqlName, name_bytes, to_sql_name
 _PYTHON_BYTES: Final = re.compile(r"""b(['"])(.*)\1""")
 _QUOTED: Final = re.compile(r"""(['"])(.+)\1""", re.DOTALL)
 _EQUALITY_OPERATORS: Final = frozenset({"=", "==", "in", "is"})
-_SAMPLE_ROWS: Final = 10_000
-_PATTERN_OPERATORS: Final = frozenset({"like", "glob"})
 #: Queries search inside payloads, so a part of one counts as contained.
 _PAYLOAD_CONTAINS: Final = "instr(cast(payload as blob), cast(? as blob))"
 
@@ -242,21 +240,3 @@ def notes_on_comparisons(
             and contains_value(connection, column_lookups, operand)
         ):
             yield f"{word} is text, so the number {operand} does not match. Write '{operand}'."
-        if column_lookups and operator in _PATTERN_OPERATORS and word in {"key", "payload"}:
-            # A statement with a limit can be much cheaper than a full scan, so check only a sample.
-            tables = (
-                sql.removeprefix("select 1 from ").rpartition(" where ")[0]
-                for sql in column_lookups
-            )
-            samples = (f"select {word} from {table} limit {_SAMPLE_ROWS}" for table in tables)
-            blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)
-            if contains_value(connection, blobs, "blob"):
-                yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
-        if (word, operator) == ("payload", "(") and ")" in words[index:]:
-            end = words.index(")", index)
-            # After the call come the operator and the other operand: a literal or a parameter.
-            is_text = words[end + 2].startswith(("'", ":"))
-            if words[end + 1] in _PATTERN_OPERATORS or (
-                words[end + 1] in _EQUALITY_OPERATORS and is_text
-            ):
-                yield "payload() returns bytes, which match no text. Use cast(payload(…) as text)."

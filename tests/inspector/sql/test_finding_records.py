@@ -218,7 +218,6 @@ def test_a_search_fails_if_it_has_only_the_beginning_of_a_payload(front_ends, tm
     [
         ("key = 4711", "Write '4711'"),
         ("key in (4711)", "Write '4711'"),
-        ("key like 'z%'", "can miss a binary key"),
         ("payload like '%Jürgen%'", "payload_search finds both"),
     ],
 )
@@ -227,15 +226,6 @@ def test_a_comparison_that_cannot_match_has_a_note(front_ends, front_end, condit
         f"select record_offset from records where {condition}"
     )
     assert (rows, note in notes) == ([], True)
-
-
-@pytest.mark.slow
-def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(front_ends):
-    sql = "select 1 from records where key = 'many' and {} = '1' limit 1"
-    with inspect_db.open(front_ends.path, front_ends.log_dir) as database:
-        missed = database.sql(sql.format("payload(file_id, position)"))
-        assert (missed.rows, "as text" in " ".join(missed.notes)) == ([], True)
-        assert database.sql(sql.format("cast(payload(file_id, position) as text)")).rows == [(1,)]
 
 
 @pytest.mark.parametrize("pasted", ["4711", "b'4711'", '"4711"', '{"hex":"34373131"}'])

@@ -25,7 +25,10 @@ _DAY: Final = 24 * 60 * _MINUTE
 
 
 class TimeText(str):
-    """The text of a program's ``datetime``. Without a zone it is refused, as it may be local."""
+    """The text of a program's ``datetime``, which names an instant and no period.
+
+    Without a zone it is refused, as it may be local.
+    """
 
     __slots__ = ()
 
@@ -59,6 +62,8 @@ def _complete(text: str) -> str:
 
 
 def _measure_last_unit(text: str) -> int:
+    if isinstance(text, TimeText):
+        return 1
     if timestamps.parse_backup_name(text):
         return timestamps.SECOND
     time_of_day = _TIME_OF_DAY.search(text)

@@ -14,6 +14,7 @@ from decimal import Decimal
 from typing import Any, Final, Self
 from uuid import UUID
 
+from inspect_db.schema.columns import column_kind
 from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 from inspect_db.user_times import TimeText
 from inspect_db.values import SIGNED_MAX, SqlName, to_sql_number
@@ -78,7 +79,9 @@ def as_number(value: float | Decimal) -> int | float | str:
 def convert_for_query(key: str, value: Any) -> SqlName | None:
     """The text of a value for a named query, or its bytes."""
     value = to_builtin(key, value)
-    if value is None or isinstance(value, bytes):
+    if isinstance(value, TimeText) and column_kind(key) == "time":  # the filter of a table
+        return parse_time_parameter(f"parameter {key}", value)
+    if value is None or isinstance(value, bytes | TimeText):
         return value
     if isinstance(value, float | Decimal):
         return NumberText(value)

@@ -110,6 +110,17 @@ def test_the_models_compare_times_as_times(value, stored, compare):
         assert all("no longer on disk" in note for note in notes)
 
 
+def test_a_datetime_is_one_instant_and_needs_a_zone_in_queries_and_tables():
+    with inspect_db.open(database_help.database_of("small-healthy")) as database:
+        ((first,),) = database.sql("select min(at) from events").rows
+        second = datetime.fromisoformat(f"{first[:19]}Z")
+        for name, key in (("timeline", "until"), ("events", "at")):
+            assert database.query(name, **{key: f"{first[:19]}Z"}).rows
+            assert database.query(name, **{key: second}).rows == []
+            with pytest.raises(Failure, match="with its zone"):
+                database.query(name, **{key: second.replace(tzinfo=None)})
+
+
 def test_a_time_without_a_zone_is_refused_by_the_models_too(shop):
     with pytest.raises((Failure, sa.exc.StatementError), match="needs a time like"):
         by_models(shop, sa.select(EVENTS).where(EVENTS.c.at < datetime(2026, 9, 7)))

@@ -17,6 +17,7 @@ from typing import Any, Final
 import duckdb
 
 from inspect_db.failure import Failure
+from inspect_db.fleet.casts import explain_escaped_search
 from inspect_db.fleet.columns import list_column_types
 from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.fleet.notes import find_notes
@@ -122,7 +123,7 @@ def _prepare_query(
     """Return the columns of a query as it was typed, and the query with its times converted."""
     if not _is_query(connection, sql):
         raise Failure("--sql must be one query, such as select or describe; exports are read-only")
-    if refusal := explain_blob_use(sql):
+    if refusal := explain_blob_use(sql) or explain_escaped_search(sql):
         raise Failure(refusal)
     converted = convert_times(None, sql, {}).sql
     typed = connection.sql(sql)

@@ -51,7 +51,8 @@ from inspect_db.sql import checks, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.statement import PreparedStatement, prepare_statement
-from inspect_db.syntax.lexer import end_comments, sources_of, tokens_of, words_of
+from inspect_db.syntax.lexer import end_comments, tokens_of, words_of
+from inspect_db.syntax.structure import sources_of
 
 #: The key in ``Connection.info`` of the statement that is about to run.
 _PREPARED: Final = "inspect_db.prepared"
@@ -269,7 +270,7 @@ def _prepare_statement(
 def _is_reflection(sql: str) -> bool:
     """Is this one of the statements with which SQLAlchemy learns the schema?"""
     words = words_of(sql)
-    names = [name for _, name in sources_of(words)]
+    names = [name for _, name in sources_of(sql)]
     return words[:1] == ["pragma"] or (
         bool(names) and all(it.startswith("sqlite_") for it in names)
     )

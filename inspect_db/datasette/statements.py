@@ -24,7 +24,8 @@ from inspect_db.datasette.request_state import (
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SearchResult
 from inspect_db.sql.statement import NoteFinder, prepare_statement
-from inspect_db.syntax.lexer import column_keys, sources_of, words_of
+from inspect_db.syntax.lexer import column_keys
+from inspect_db.syntax.structure import sources_of
 
 #: What a number, and each row, counts towards the memory limits in a long download.
 _VALUE_BYTES: Final = 16
@@ -225,7 +226,7 @@ class ClientQuery:
         if not isinstance(values, Mapping):  # only Datasette's own lookups pass a list
             return run_statement(connection, AdaptedStatement(self.sql, {}), values, options)
         # A query in Datasette's metadata has a name of its own, and is as free as a client's.
-        is_table_page = ("main", request.table.lower()) in sources_of(words_of(self.sql))
+        is_table_page = ("main", request.table.lower()) in sources_of(self.sql)
         statement = self.pending.statement = prepare_statement(
             connection,
             self.sql,

@@ -9,7 +9,7 @@ backticks, which never make a string.
 from inspect_db.schema import SqlConnection
 from inspect_db.sql.checks import list_columns, suggest_columns
 from inspect_db.sql.dry_run import find_error
-from inspect_db.syntax.lexer import tokens_of, words_of
+from inspect_db.syntax.lexer import tokens_of
 
 
 def explain_unknown_name(connection: SqlConnection, sql: str) -> str | None:
@@ -28,7 +28,7 @@ def explain_unknown_name(connection: SqlConnection, sql: str) -> str | None:
     name = next((it for it in names if error == f"no such column: {it}"), None)
     if name is None:
         return None
-    suggestion = suggest_columns(name, list_columns(words_of(sql), connection)) or "."
+    suggestion = suggest_columns(name, list_columns(sql, connection)) or "."
     name = name[:100]
     string = name.replace("'", "''")
     return f"no such column: \"{name}\"{suggestion} A string needs single quotes: '{string}'"

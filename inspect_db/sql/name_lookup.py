@@ -29,7 +29,8 @@ from inspect_db.schema.columns import column_kind
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.python_values import CollectionText, NumberText
-from inspect_db.syntax.lexer import tables_of
+from inspect_db.syntax.lexer import words_of
+from inspect_db.syntax.structure import tables_of
 from inspect_db.values import SqlName, name_bytes, to_sql_name
 
 _PYTHON_BYTES: Final = re.compile(r"""b(['"])(.*)\1""")
@@ -77,10 +78,10 @@ def all_readings(text: str) -> list[SqlName]:
     )
 
 
-def build_lookups(words: Sequence[str]) -> list[str]:
+def build_lookups(sql: str) -> list[str]:
     """For each column of names or bytes that a statement reads, SQL that looks for a value."""
-    lookups = []
-    for schema, table in tables_of(words):
+    lookups, words = [], words_of(sql)
+    for schema, table in tables_of(sql):
         for column in schema_objects()[table].columns:
             if column in words and column_kind(column) in {"name", "bytes"}:
                 start = f"select 1 from {quote_name(schema)}.{table} where"

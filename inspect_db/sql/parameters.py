@@ -139,7 +139,7 @@ def resolve_and_adapt(
     """
     values = dict(arguments)
     words, aliases = _padded_words(sql, user_columns)
-    lookups = name_lookup.build_lookups(words)
+    lookups = name_lookup.build_lookups(sql)
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words))
     uses = _find_uses(sql, words, aliases)

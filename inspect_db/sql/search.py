@@ -284,7 +284,7 @@ def _resolve_text(
         example_db.executemany(
             "insert into records values (?)", [(to_sql_name(form),) for form in examples.values()]
         )
-        lookups = name_lookup.build_lookups(["from", "records", "payload"])
+        lookups = name_lookup.build_lookups("select payload from records")
         value, lookup_notes = name_lookup.resolve_pasted_name(
             example_db, lookups, "parameter text", text, escaped=escaped
         )

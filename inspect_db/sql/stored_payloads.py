@@ -16,10 +16,8 @@ does not name the column, and shows what the database has.
 """
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Final
 
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, hidden_tables, quote_name, schema_objects
@@ -27,15 +25,8 @@ from inspect_db.sql import functions
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
-from inspect_db.syntax.lexer import (
-    Source,
-    find_sources,
-    has_star,
-    omit_column_lists,
-    sources_of,
-    tokens_of,
-    words_of,
-)
+from inspect_db.syntax.lexer import has_star, omit_column_lists, words_of
+from inspect_db.syntax.structure import Source, Statement, read_statement, sources_of
 
 #: The largest value of ``--payload-bytes``.
 MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
@@ -53,12 +44,6 @@ _WITH_FILES: Final = (
 )
 #: SQLite quotes the message in an error of its own.
 _MESSAGE: Final = re.compile(rf"({_CAUSE}.+)'", re.DOTALL)
-#: These words can follow a table that has no alias.
-_AFTER_TABLE: Final = frozenset((
-    *("", ",", ")", ";", "where", "group", "having", "window", "order", "limit"),
-    *("union", "intersect", "except", "on", "using"),
-    *("join", "natural", "left", "right", "full", "inner", "cross"),
-))  # fmt: skip
 #: Parts of an SQL text, and what replaces them.
 _Changes = dict[slice, str]
 
@@ -81,8 +66,8 @@ def reads_payloads(query: NamedQuery | Table | str) -> bool:
     """Is a query better off with stored payloads, even with the log directory at hand?"""
     if isinstance(query, NamedQuery):
         return False
-    words = words_of(query.sql(()) if isinstance(query, Table) else query)
-    tables = {table for _, table in sources_of(words)} - {"consumer_records"}
+    sql = query.sql(()) if isinstance(query, Table) else query
+    words, tables = words_of(sql), {table for _, table in sources_of(sql)} - {"consumer_records"}
     return bool(tables & _READ_FROM_FILES.keys()) and (names_payload(words) or has_star(words))
 
 
@@ -115,7 +100,7 @@ def require_whole_payloads(
     # The visitor of a table's page needs no permission for other tables.
     rewriter = _Rewriter(connection, reads_files, may_read_build=not is_generated)
     skipped = words.index("from") if is_generated and "from" in words else 0
-    changes = rewriter.list_changes(statement.sql, rewriter.names_payload(words[skipped:]))
+    changes = rewriter.list_changes(statement.sql, rewriter.names_payload(statement.sql, skipped))
     # SQLite names a column after its expression, which can have a subquery.
     originals = {new: statement.sql[place] for place, new in changes.items()}
     sql = _apply(statement.sql, changes)
@@ -138,50 +123,45 @@ class _Rewriter:
     home: str | None = None
     open_views: tuple[str, ...] = ()
 
-    def names_payload(self, words: list[str]) -> bool:
+    def names_payload(self, sql: str, skipped: int = 0) -> bool:
         """Like the function, but ``own.payload`` does not count if ``own`` is a user's table."""
-        if "payload" not in words:
+        if "payload" not in (words := words_of(sql)):
             return False
-        column_lists, own_tables = [], set()
-        for source in _list_stored_sources(words):
+        statement, column_lists, own_tables = read_statement(sql), [], set()
+        for source in _list_stored_sources(statement):
             schema = source.schema or self.home
-            if source.name in schema_objects():
+            if source.table in schema_objects():
                 continue
-            if find_our_view(self.connection, schema, source.name):
-                column_lists.append([*read_columns(self.connection, schema or "main", source.name)])
+            if find_our_view(self.connection, schema, source.table):
+                column_lists.append(
+                    [*read_columns(self.connection, schema or "main", source.table)]
+                )
             else:
-                following = (it for it in words[source.last + 1 : source.last + 3] if it != "as")
-                alias = next(following, "")
-                own_tables.add(source.name if alias in _AFTER_TABLE else alias)
-        # A name that is introduced twice can mean another table in a subquery.
-        introduced = Counter(word for word, following in pairwise([*words, ""]) if following != ".")
-        own_columns = [[table, ".", "payload"] for table in own_tables if introduced[table] == 1]
-        return names_payload(
-            ["own" if words[at - 2 : at + 1] in own_columns else it for at, it in enumerate(words)],
-            column_lists,
-        )
+                own_tables.add(source)
+        for index, word in enumerate(words):
+            if word == "payload" and words[index - 1] == ".":
+                sources = {*statement.find_sources(index)}
+                words[index] = "own" if sources and sources <= own_tables else word
+        return names_payload(words[skipped:], column_lists)
 
     def list_changes(self, sql: str, is_named: bool) -> _Changes:
         """The changes to ``sql``. There are none if no table in it needs whole payloads."""
-        words, tokens = words_of(sql), list(tokens_of(sql))
-
-        def locate(first: int, last: int) -> slice:
-            return slice(tokens[first].start(), tokens[last].end())
-
+        statement = read_statement(sql)
         changes: _Changes = {}
         qualified: _Changes = {}
-        for source in _list_stored_sources(words):
-            place = locate(source.first, source.last)
+        for source in _list_stored_sources(statement):
+            place = statement.locate(source.span)
             if subquery := self._write_subquery(source, is_named):
-                following = "".join(it[0] for it in tokens[source.last + 1 : source.last + 2])
-                if following.lower() in _AFTER_TABLE:
+                if not source.has_alias:
                     # A subquery belongs to no schema, so ``main.records.key`` needs an alias.
-                    uses = _find_uses_with_schema(words, source)
-                    full_name = f"{source.schema or 'main'}.{source.name}"
-                    alias = quote_name(full_name if uses else source.name)
-                    changes |= {locate(index, index + 2): alias for index in uses}
+                    uses = _find_uses_with_schema(statement, source)
+                    full_name = f"{source.schema or 'main'}.{source.table}"
+                    alias = quote_name(full_name if uses else source.table)
+                    changes |= dict.fromkeys(uses, alias)
                     subquery += f" as {alias}"
                 changes[place] = subquery
+                if source.index_hint:  # which a subquery cannot have
+                    changes[statement.locate(source.index_hint)] = f"/*h{source.span.start}*/"
             elif self.home and not source.schema:
                 # Outside its view, the name can mean another table.
                 qualified[place] = f"{quote_name(self.home)}.{sql[place]}"
@@ -189,17 +169,17 @@ class _Rewriter:
 
     def _write_subquery(self, source: Source, is_named: bool) -> str | None:
         schema = source.schema or self.home
-        if source.name in _READ_FROM_FILES:
+        if source.table in _READ_FROM_FILES:
             schema = schema or "main"
             if not (is_named and self._is_ours(schema)):
                 return None
-            if self.may_read_build and _has_whole_payloads(self.connection, schema, source.name):
+            if self.may_read_build and _has_whole_payloads(self.connection, schema, source.table):
                 return None
             reads_files = self.reads_files and schema == "main"
-            return _select_whole_payloads(schema, source.name, reads_files=reads_files)
-        if source.name in schema_objects() or source.name in hidden_tables():
+            return _select_whole_payloads(schema, source.table, reads_files=reads_files)
+        if source.table in schema_objects() or source.table in hidden_tables():
             return None
-        view = find_our_view(self.connection, schema, source.name)
+        view = find_our_view(self.connection, schema, source.table)
         return view and self._inline_view(*view, is_named)
 
     def _is_ours(self, schema: str) -> bool:
@@ -211,29 +191,24 @@ class _Rewriter:
     def _inline_view(self, schema: str, definition: str, is_named: bool) -> str | None:
         if definition in self.open_views:  # SQLite reports the circle
             return None
-        # The definition is ``create view NAME [(COLUMNS)] as SELECT``.
-        tokens = list(tokens_of(definition))
-        as_token = next(token for token in tokens if token[0].lower() == "as")
-        select = definition[as_token.end() : tokens[-1].end()]
+        view = read_statement(definition)
+        columns, query = view.read_view()
+        select = view.text(query)
         inner = replace(self, home=schema, open_views=(*self.open_views, definition))
-        changes = inner.list_changes(select, is_named or inner.names_payload(words_of(select)))
+        changes = inner.list_changes(select, is_named or inner.names_payload(select))
         if not changes:
             return None
         select = _apply(select, changes)
-        bracket = next((token for token in tokens if token[0] == "("), as_token)
-        if columns := definition[bracket.start() : as_token.start()]:
-            return f"(with _view {columns} as ({select}) select * from _view)"
+        if columns:
+            return f"(with _view {view.text(columns)} as ({select}) select * from _view)"
         return f"({select})"
 
 
-def _list_stored_sources(words: Sequence[str]) -> Iterator[Source]:
-    """Yield the sources that are neither functions nor defined by a ``with`` clause."""
-    text = " ".join("''" if " " in word else word for word in words)
-    defined = re.findall(r"(\S+) (?:\( [^()]+ \) )?as (?:not )?(?:materialized )?\(", text)
-    for source in find_sources(words):
-        is_call = words[source.last + 1 : source.last + 2] == ["("]
-        if not is_call and (source.schema or source.name not in defined):
-            yield source
+def _list_stored_sources(statement: Statement) -> Iterator[Source]:
+    """Yield the sources that are neither functions nor defined by the statement."""
+    return (
+        it for it in statement.sources if not it.is_function and statement.find_query(it) is None
+    )
 
 
 def _has_whole_payloads(connection: SqlConnection, schema: str, table: str) -> bool:
@@ -249,10 +224,12 @@ def _has_whole_payloads(connection: SqlConnection, schema: str, table: str) -> b
     return table in RECORD_VIEWS and not connection.execute(sql).fetchall()
 
 
-def _find_uses_with_schema(words: Sequence[str], source: Source) -> list[int]:
-    """Where a column of this source is written like ``main.records.key``."""
-    qualifier = [source.schema or "main", ".", source.name, "."]
-    return [index for index in range(len(words)) if words[index : index + 4] == qualifier]
+def _find_uses_with_schema(statement: Statement, source: Source) -> list[slice]:
+    """Where this source qualifies a column like ``main.records.key``."""
+    dots = (index for index in statement.span[3:] if statement.words[index] == ".")
+    qualifiers = (range(dot - 3, dot) for dot in dots)
+    wanted = ("", source.schema or "main", source.table)
+    return [statement.locate(it) for it in qualifiers if statement.column(it) == wanted]
 
 
 def _select_whole_payloads(schema: str, table: str, *, reads_files: bool) -> str:

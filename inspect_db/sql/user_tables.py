@@ -5,9 +5,9 @@ can have any form, and a foreign table ``build`` says nothing about a log direct
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import NamedTuple
 lazy import sqlite3
 
 import apsw
@@ -15,9 +15,7 @@ import apsw
 from inspect_db.db.database import APPLICATION_ID
 from inspect_db.migrations import READABLE_VERSIONS
 from inspect_db.schema import SqlConnection, hidden_tables, quote_name, schema_objects
-from inspect_db.syntax.lexer import sources_of, tokens_of, words_of
-
-_SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "case"))
+from inspect_db.syntax.structure import Statement, read_statement, sources_of
 
 
 class UserColumn(NamedTuple):
@@ -92,30 +90,31 @@ def find_user_columns(connection: SqlConnection, sql: str) -> dict[int, UserColu
     """The columns of users' attached tables in a statement, by the index of their token."""
     if list_schemas(connection) == ["main"]:
         return {}
-    words, tokens = words_of(sql), list(tokens_of(sql))
-    tables = {source: _describe_table(connection, *source) for source in sources_of(words)}
+    statement = read_statement(sql)
+    tables = {source: _describe_table(connection, *source) for source in sources_of(sql)}
     names = {name for columns in tables.values() for name, column in columns.items() if column}
     found = {}
-    for index, word in enumerate(words):
-        # A column called "when" or "from" must be quoted or qualified.
-        is_syntax = tokens[index][0].lower() in _SYNTAX and words[index - 1] != "."
-        if word in names and not is_syntax and words[index + 1 : index + 2] not in (["("], ["."]):
-            owners = (tables.get(source, {}) for source in _list_likely_sources(words, index))
-            if column := next((columns[word] for columns in owners if word in columns), None):
+    for index in statement.span:
+        name = statement.name(index)
+        is_whole = statement.words[index + 1] not in {"(", "."}
+        if name in names and is_whole and statement.column(range(index, index + 1)):
+            owners = (tables[source] for source in _list_likely_sources(statement, index))
+            if column := next((columns[name] for columns in owners if name in columns), None):
                 found[index] = column
     return found
 
 
-def find_our_table(connection: SqlConnection, words: Sequence[str], index: int) -> str | None:
-    """Return the table or view of the main database to which the column ``words[index]`` belongs.
+def find_our_table(connection: SqlConnection, sql: str, index: int) -> str | None:
+    """Return the table or view of the main database to which the column at ``index`` belongs.
 
     The result is ``None`` for a column of a user or of an attached database, and for a column that
     the statement itself defines.
     """
-    column = words[index]
-    if _defines_column(words, column):
+    statement = read_statement(sql)
+    column = statement.name(index)
+    if _defines_column(statement, column):
         return None
-    for schema, table in _list_likely_sources(words, index):
+    for schema, table in _list_likely_sources(statement, index):
         if schema == "main" and table in schema_objects():
             if column in schema_objects()[table].columns:
                 return table
@@ -124,12 +123,15 @@ def find_our_table(connection: SqlConnection, words: Sequence[str], index: int) 
     return None
 
 
-def _defines_column(words: Sequence[str], column: str) -> bool:
+def _defines_column(statement: Statement, column: str) -> bool:
     """Does a statement give this name to an expression, or to a column of a ``with`` clause?"""
-    text = " ".join("''" if word[:1] == "'" else word for word in words)
-    alias = rf"(?:(?<! {column}) as|\)|'') {column}(?!\S)"
-    column_list = rf"[(,] {column} (?:, \S+ )*\) as (?:\(|not |materialized )"
-    return bool(re.search(f"{alias}|{column_list}", text))
+    items = (item for select in statement.selects for item in select.items if item.name == column)
+    tables = (table for level in statement.common_tables.values() for table in level.values())
+    # In ``r.topic as topic``, the name keeps its meaning.
+    named = (statement.column(item.span) for item in items)
+    return any(not it or it.name != column for it in named) or any(
+        column in it.columns for it in tables
+    )
 
 
 def _describe_table(
@@ -158,21 +160,15 @@ def _describe_table(
     return {}
 
 
-def _list_likely_sources(words: Sequence[str], index: int) -> Iterator[tuple[str, str]]:
-    """Yield the table that qualifies a column, then those after its ``select``, and then all."""
-    depth = start = 0
-    for start in range(index, -1, -1):
-        depth = max(depth + (words[start] == ")") - (words[start] == "("), 0)
-        if words[start] == "select" and not depth:
-            break
-    sources = [*sources_of(words[start:]), *sources_of(words)]
-    if words[index - 1] == ".":
-        qualifier, text = words[index - 2], f"{' '.join(words)} ".replace(" as ", " ")
-        for schema, table in sources:
-            prefix = r"(?:main \.|[^.])" if schema == "main" else re.escape(f" {schema} .")
-            is_named = table == qualifier and (
-                words[index - 3] != "." or words[index - 4] == schema
-            )
-            if is_named or re.search(prefix + re.escape(f" {table} {qualifier} "), text):
-                yield schema, table
-    yield from sources
+def _list_likely_sources(statement: Statement, index: int) -> Iterator[tuple[str, str]]:
+    """Yield the tables that a column can be from: those in sight, with their queries, then all."""
+    seen = set()
+    for visible in statement.find_sources(index):
+        sources = [visible]
+        for source in sources:  # the list grows
+            if (query := statement.find_query(source)) is None:
+                yield source.schema or "main", source.table
+            elif query not in seen:
+                seen.add(query)
+                sources += (it for select in statement.parts_of(query) for it in select.sources)
+    yield from sources_of(statement.sql)

@@ -5,21 +5,19 @@ file. So a new statement is refused. Up to schema 14, the columns were BLOBs, so
 users have stored are converted.
 """
 
-import re
 from typing import Final
 
-from inspect_db.syntax.lexer import sources_of, tokens_of, words_of
+from inspect_db.syntax.expressions import EQUAL, UNEQUAL
+from inspect_db.syntax.lexer import words_of
+from inspect_db.syntax.structure import read_statement, sources_of
 
 _COLUMNS: Final = frozenset({"sha256", "content"})
-#: These match the tokens around a column, with a space after each.
-_BLOB_BEFORE: Final = re.compile(r"(?:\bhex \(|\bx '\w*' (?:==?|!=|<>|is|is not)) $")
-_BLOB_AFTER: Final = re.compile(r"(?:==?|!=|<>|is|is not|(?:not )?in \() (?:x '|unhex \()")
 
 
 def explain_blob_use(sql: str) -> str | None:
     """Return an error message if a statement takes a digest for a BLOB."""
-    for start, end in _find_blob_uses(sql):
-        column = sql[start:end]
+    for place in _find_blob_uses(sql):
+        column = sql[place]
         return (
             f"{column} is text of hexadecimal digits, not a BLOB. Select it without hex(), and "
             f"compare it with text, as in {column} = '9f86…'"
@@ -29,22 +27,27 @@ def explain_blob_use(sql: str) -> str | None:
 
 def read_as_blobs(sql: str) -> str:
     """Convert each digest that a stored statement takes for a BLOB, so that it keeps its result."""
-    for start, end in reversed(_find_blob_uses(sql)):
-        sql = f"{sql[:start]}unhex({sql[start:end]}){sql[end:]}"
+    for place in reversed(_find_blob_uses(sql)):
+        sql = f"{sql[: place.start]}unhex({sql[place]}){sql[place.stop :]}"
     return sql
 
 
-def _find_blob_uses(sql: str) -> list[tuple[int, int]]:
-    """Return the start and the end of each such column, with the name of its table."""
-    words = words_of(sql)
-    if _COLUMNS.isdisjoint(words) or all(name != "files" for _, name in sources_of(words)):
+def _find_blob_uses(sql: str) -> list[slice]:
+    """Return the place of each such column, with the name of its table."""
+    if _COLUMNS.isdisjoint(words_of(sql)) or all(name != "files" for _, name in sources_of(sql)):
         return []
-    tokens, uses = list(tokens_of(sql)), []
-    for last in (index for index, word in enumerate(words) if word in _COLUMNS):
-        first = last
-        while first >= 2 and words[first - 1] == ".":
-            first -= 2
-        before = "".join(f"{word} " for word in words[max(first - 4, 0) : first])
-        if _BLOB_BEFORE.search(before) or _BLOB_AFTER.match(" ".join(words[last + 1 : last + 6])):
-            uses.append((tokens[first].start(), tokens[last].end()))
-    return uses
+    statement = read_statement(sql)
+
+    def is_blob(span: range) -> bool:
+        first, second = statement.words[span.start : span.start + 2]
+        return (first, second[:1]) in {("x", "'"), ("unhex", "(")}
+
+    operands = [arguments[0] for function, arguments in statement.calls() if function == "hex"]
+    for left, operator, right in statement.comparisons:
+        if operator in EQUAL | UNEQUAL:
+            operands += [left] * any(map(is_blob, statement.list_items(right) or [right]))
+            operands += [right] * is_blob(left)
+    columns = (
+        it for it in operands if (column := statement.column(it)) and column.name in _COLUMNS
+    )
+    return sorted({statement.locate(span) for span in columns})

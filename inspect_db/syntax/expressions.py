@@ -97,9 +97,13 @@ class Expressions:
 
     # -- spans ---------------------------------------------------------------------------------
 
+    def locate(self, span: range) -> slice:
+        """The characters of a span that is not empty."""
+        return slice(self.tokens[span[0]].start(), self.tokens[span[-1]].end())
+
     def text(self, span: range) -> str:
         """The SQL of a span, as it was typed."""
-        return self.sql[self.tokens[span[0]].start() : self.tokens[span[-1]].end()] if span else ""
+        return self.sql[self.locate(span)] if span else ""
 
     def name(self, index: int) -> str:
         """A name without its quotes."""

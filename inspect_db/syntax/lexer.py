@@ -1,13 +1,10 @@
-"""Split SQL into statements and tokens, and find the tables that it reads.
-
-The modules that adapt parameters and write notes use this instead of a full parser.
-"""
+"""Split SQL into statements and tokens."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
 import apsw
 
@@ -19,19 +16,6 @@ _TOKEN: Final = re.compile(
     r"|[:@$]?\w[\w$]*|[<>!=]=|<>|<<|>>|->>?|\|\||\S)",
     re.DOTALL,
 )
-#: The keywords that end a ``from`` clause.
-_AFTER_FROM: Final = frozenset(
-    ("select", "with", "where", "group", "order", "limit", "window", "values")
-)
-
-
-class Source(NamedTuple):
-    """A name in a ``from`` clause, and the indexes of its ``first`` and ``last`` word."""
-
-    schema: str | None
-    name: str
-    first: int
-    last: int
 
 
 def end_comments(sql: str) -> str:
@@ -110,45 +94,15 @@ def omit_column_lists(words: Sequence[str], others: Iterable[Sequence[str]] = ()
     """
     # A text could contain spaces, and so look like several words.
     text = " ".join("''" if " " in word or not word else word for word in words)
-    for columns in (*(schema_objects()[table].columns for _, table in tables_of(words)), *others):
-        if len(columns) > 1 and {*words}.issuperset(columns):
+    named = {word.strip("'") for word in words}
+    ours = (table.columns for name, table in schema_objects().items() if name in named)
+    for columns in (*ours, *others):
+        if len(columns) > 1 and named.issuperset(columns):
             names = map(re.escape, columns)
             items = (rf"(?:\S+ \. )*{it}(?: as (?:\w+_)?{it}(?:_+\d+)?)?" for it in names)
             start = r"(?:(?<=select )|(?<=distinct )|(?<= , ))"
             text = re.sub(rf"{start}{' , '.join(items)}(?= , | from )", "*", text)
     return text.split(" ")
-
-
-def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
-    """The schema and name of each documented table or view in a ``from`` clause."""
-    documented_tables = schema_objects()
-    return [(schema, name) for schema, name in sources_of(words) if name in documented_tables]
-
-
-def sources_of(words: Sequence[str]) -> list[tuple[str, str]]:
-    """The schema and name of everything that a ``from`` clause names."""
-    return list(dict.fromkeys((it.schema or "main", it.name) for it in find_sources(words)))
-
-
-def find_sources(words: Sequence[str]) -> Iterator[Source]:
-    """Yield each place where a ``from`` clause names something."""
-    in_from = [False]  # for each open bracket
-    expects_table = False
-    for index, word in enumerate(words):
-        # SQLite also takes a string for the name of a table.
-        if expects_table and words[index + 1 : index + 2] == ["."]:
-            for name in words[index + 2 : index + 3]:
-                yield Source(word.strip("'"), name.strip("'"), index, index + 2)
-        elif expects_table and word not in {"(", "select", "with", "values"}:
-            yield Source(None, word.strip("'"), index, index)
-        is_operator = word == "from" and words[index - 1] == "distinct"
-        if word == "(":
-            in_from.append(expects_table)
-        elif word == ")" and len(in_from) > 1:
-            in_from.pop()
-        elif (word == "from" and not is_operator) or word in _AFTER_FROM:
-            in_from[-1] = word == "from"
-        expects_table = in_from[-1] and word in {"from", "join", ",", "("} and not is_operator
 
 
 def column_keys(columns: Sequence[str]) -> list[str]:

@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 from typing import Final, Literal, NamedTuple
 
 from inspect_db.schema import schema_objects
-from inspect_db.syntax.expressions import CLAUSES, COMPOUNDS, JOIN_KINDS, Expressions
+from inspect_db.syntax.expressions import CLAUSES, COMPOUNDS, JOIN_KINDS, Column, Expressions
 
 _QUERY_STARTS: Final = frozenset(("select", "values", "with", "from"))
 #: These joins keep rows that fail earlier conditions. The last four are DuckDB's.
@@ -43,6 +43,7 @@ class Source(NamedTuple):
     is_function: bool = False
     has_alias: bool = False
     join: Join = "inner"
+    index_hint: range = range(0)
     on: range = range(0)
     using: tuple[str, ...] = ()
 
@@ -128,9 +129,25 @@ class Statement(Expressions):
             yield select
             select = select.outer
 
+    def find_sources(self, index: int) -> Iterator[Source]:
+        """The sources in which SQL looks for the column at ``index``, in that order."""
+        qualifier = self.column(self.qualified(index)) or Column("", "", "")
+        for select in self.selects_around(index):
+            for source in select.sources:
+                is_in_schema = qualifier.schema in {"", source.schema} or not source.schema
+                if is_in_schema and qualifier.table in {"", source.alias}:
+                    yield source
+
+    def find_query(self, source: Source) -> range | None:
+        """The query of a source that the statement itself defines."""
+        common = self.find_common_table(source)
+        return common.query if common else source.query
+
     def find_common_table(self, source: Source) -> CommonTable | None:
         """The table of a ``with`` clause that a source means."""
-        index = source.span.start if self.common_tables and not source.schema else -1
+        index = (
+            source.span.start if self.common_tables and source.span and not source.schema else -1
+        )
         while index >= 0:
             level = self.levels[index]
             if table := self.common_tables.get(level, {}).get(source.table):
@@ -138,10 +155,11 @@ class Statement(Expressions):
             index = level.start - 1
         return None
 
-    def list_view_columns(self) -> tuple[str, ...]:
-        """The names in ``create view NAME (a, b) as``."""
-        found = self.find(self.span, ("(", "as"))
-        return self._read_names(found[0]) if found else ()
+    def read_view(self) -> tuple[range, range]:
+        """The list of columns, which can be empty, and the query of a ``create view``."""
+        end = self.find(self.span, ("as",))[0]
+        start = min(self.find(self.span[:end], ("(",)), default=end)
+        return range(start, end), self.span[end + 1 :]
 
     def _find_select(self, index: int) -> Select | None:
         level = self.levels[index]
@@ -245,6 +263,7 @@ class Statement(Expressions):
             is_function=has_brackets and source.query is None,
             has_alias=has_alias,
             join=self._read_join(start) if is_known else "other",
+            index_hint=self.split(rest, ("on", "using"))[0] if is_known else range(0),
             on=range(on[0] + 1, rest.stop) if on else range(0),
             using=self._read_names(using[0] + 1) if using else (),
         )

@@ -31,7 +31,8 @@ from inspect_db.sql.notes import payloads
 from inspect_db.sql.notes.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.sql.scope import EVERYTHING, Scope, StatementScope, read_statement_scope
 from inspect_db.sql.user_tables import is_foreign
-from inspect_db.syntax.lexer import has_star, sources_of, tables_of, words_of
+from inspect_db.syntax.lexer import has_star, words_of
+from inspect_db.syntax.structure import sources_of, tables_of
 from inspect_db.values import SqlValue, from_name
 lazy from inspect_db.sql.notes import gaps, record_times
 
@@ -208,13 +209,13 @@ def _find_reads(connection: SqlConnection, sql: str, scope: StatementScope) -> R
     by_schema = {}
     for schema in ("main", *sorted({*map(str.lower, _attached_schemas(connection))} & {*words})):
         reads = [(table, asked) for owner, table, asked in scope.reads if owner == schema]
-        names = {name for owner, name in sources_of(words) if owner == schema}
+        names = {name for owner, name in sources_of(sql) if owner == schema}
         if pending := names - documented:
             views = _read_views(connection, schema)
             while pending:
                 view = views.get(pending.pop(), "")
                 reads += [read[1:] for read in read_statement_scope(view, {}).reads]
-                inner = {name for _, name in sources_of(words_of(view))}
+                inner = {name for _, name in sources_of(view)}
                 pending |= inner - names - documented
                 names |= inner
         # Wherever the column ``unread`` stands, it depends on the logs as it does in this view.
@@ -336,17 +337,18 @@ def _notes_on_build(connection: SqlConnection, sql: str, scope: StatementScope) 
     attached = _attached_schemas(connection)
     other_schemas = sorted(name for name in attached if name.lower() in words)
     return (
-        *payloads.notes_on_records(connection, words, {name.lower() for name in attached}),
-        *_notes_on_omissions(connection, words, scope),
+        *payloads.notes_on_records(connection, sql, {name.lower() for name in attached}),
+        *_notes_on_omissions(connection, sql, scope),
         *_notes_on_partial_evidence(connection, other_schemas),
     )
 
 
 def _notes_on_omissions(
-    connection: SqlConnection, words: list[str], scope: StatementScope
+    connection: SqlConnection, sql: str, scope: StatementScope
 ) -> Iterator[str]:
     """Yield a note if the build left rows or values out of the tables that a statement reads."""
-    tables = {table for schema, table in tables_of(words) if schema == "main"}
+    words = words_of(sql)
+    tables = {table for schema, table in tables_of(sql) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
         yield from notes_on_unread_folders(connection)
     if "offset_losses" in tables:

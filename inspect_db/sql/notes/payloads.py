@@ -6,7 +6,8 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from inspect_db.schema import RECORD_VIEWS, SqlConnection
-from inspect_db.syntax.lexer import tables_of, tokens_of, words_of
+from inspect_db.syntax.lexer import tokens_of, words_of
+from inspect_db.syntax.structure import tables_of
 
 #: For each table that is searched, its payloads of more than ``:size`` bytes.
 _LONG_PAYLOADS: Final = {
@@ -43,7 +44,7 @@ def note_on_search(connection: SqlConnection, table: str, condition: str) -> str
 def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     """The note on a statement that looks in payloads for letters which JSON can escape."""
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
-    if not any(table in _WITH_PAYLOADS for _, table in tables_of(words)):
+    if not any(table in _WITH_PAYLOADS for _, table in tables_of(sql)):
         return ()
     if _DECODES_ESCAPES in " ".join(words):
         return ()
@@ -61,11 +62,9 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     return ()
 
 
-def notes_on_records(
-    connection: SqlConnection, words: list[str], attached: set[str]
-) -> Iterator[str]:
+def notes_on_records(connection: SqlConnection, sql: str, attached: set[str]) -> Iterator[str]:
     """Yield a note for each database whose records a statement reads, if the build omitted some."""
-    sources = (it for it in tables_of(words) if it[1] in {*_WITH_PAYLOADS, "appends"})
+    sources = (it for it in tables_of(sql) if it[1] in {*_WITH_PAYLOADS, "appends"})
     for schema in dict.fromkeys(it for it, _ in sources if it == "main" or it in attached):
         ((records,),) = connection.execute(f'select records from "{schema}".build').fetchall()
         if records != "all":

@@ -28,7 +28,7 @@ from inspect_db.sql.notes.single_queries import Values
 from inspect_db.sql.notes.table_limits import LIMITS, HistoryNote, IncompleteNote, Limit
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import read_query_scope
-from inspect_db.syntax.lexer import tables_of, words_of
+from inspect_db.syntax.structure import tables_of
 from inspect_db.values import SIGNED_MAX
 
 Check = Callable[[SqlConnection, NamedQuery, Values], tuple[str, ...]]
@@ -98,7 +98,7 @@ def _notes_on_damage(
     If the query ``has_note_on_losses`` from another check, the lost offsets are not repeated.
     """
     scope = read_query_scope(values)
-    tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
+    tables_read = tables_of(named_queries().get(query.name, query).sql)
     tables_read.extend(("main", table) for table in also_reads)
     losses_already_noted = has_note_on_losses and causes.notes_on_losses(connection, scope.topic)
     tables_by_schema = {

@@ -429,7 +429,10 @@ class Forms:
                 for form in column.forms()
             ]
 
-        columns = view._query_columns(view.statement.span, view.statement.list_view_columns())
+        listed = view.statement.list_items(view.statement.read_view()[0])
+        columns = view._query_columns(
+            view.statement.span, [view.statement.name(it.start) for it in listed]
+        )
         return [_Column(column.name, partial(without_spans, column)) for column in columns]
 
 

@@ -142,6 +142,12 @@ EXAMPLES = [
     (0, "select d.payload from deploys d join records using (topic)", "v1"),
     (0, "select d.payload, r.* from deploys d join records r using (topic)", "v1"),
     (0, "with records as (select 7 as payload) select payload from records", "7"),
+    (
+        0,
+        "select count(*) from (with records as (select 1) select * from records), records "
+        "not indexed where topic = 'pay' and payload like '%4201%'",
+        ABSENT,
+    ),
     (100, f"select sum(payload ->> 'cents') {PAY}", "12603"),
     (100, "select sum(cents) from amounts where topic like 'p%'", "12603"),
     (100, f"with t as (select * {PAY} or 0) select count(*) from t where payload > ''", "3"),

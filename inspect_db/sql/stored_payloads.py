@@ -16,7 +16,7 @@ does not name the column, and shows what the database has.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -24,6 +24,7 @@ from inspect_db.schema import RECORD_VIEWS, SqlConnection, hidden_tables, quote_
 from inspect_db.sql import functions
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.parameters import AdaptedStatement
+from inspect_db.sql.scope import read_statement_scope
 from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
 from inspect_db.syntax.lexer import has_star, omit_column_lists, words_of
 from inspect_db.syntax.structure import Source, Statement, read_statement, sources_of
@@ -85,6 +86,7 @@ def is_missing_payload(message: str) -> bool:
 def require_whole_payloads(
     connection: SqlConnection,
     statement: AdaptedStatement,
+    values: Mapping[str, object],
     *,
     may_read_files: bool,
     is_generated: bool,
@@ -98,7 +100,7 @@ def require_whole_payloads(
         return statement
     reads_files = may_read_files and functions.reader_of(connection) is not None
     # The visitor of a table's page needs no permission for other tables.
-    rewriter = _Rewriter(connection, reads_files, may_read_build=not is_generated)
+    rewriter = _Rewriter(connection, values, reads_files, may_read_build=not is_generated)
     skipped = words.index("from") if is_generated and "from" in words else 0
     changes = rewriter.list_changes(statement.sql, rewriter.names_payload(statement.sql, skipped))
     # SQLite names a column after its expression, which can have a subquery.
@@ -118,6 +120,7 @@ class _Rewriter:
     """Rewrites a statement, or the text of the last of ``open_views``, which ``home`` stores."""
 
     connection: SqlConnection
+    values: Mapping[str, object]
     reads_files: bool
     may_read_build: bool
     home: str | None = None
@@ -151,7 +154,7 @@ class _Rewriter:
         qualified: _Changes = {}
         for source in _list_stored_sources(statement):
             place = statement.locate(source.span)
-            if subquery := self._write_subquery(source, is_named):
+            if subquery := self._write_subquery(sql, source, is_named):
                 if not source.has_alias:
                     # A subquery belongs to no schema, so ``main.records.key`` needs an alias.
                     uses = _find_uses_with_schema(statement, source)
@@ -167,13 +170,13 @@ class _Rewriter:
                 qualified[place] = f"{quote_name(self.home)}.{sql[place]}"
         return changes and changes | qualified
 
-    def _write_subquery(self, source: Source, is_named: bool) -> str | None:
+    def _write_subquery(self, sql: str, source: Source, is_named: bool) -> str | None:
         schema = source.schema or self.home
         if source.table in _READ_FROM_FILES:
             schema = schema or "main"
             if not (is_named and self._is_ours(schema)):
                 return None
-            if self.may_read_build and _has_whole_payloads(self.connection, schema, source.table):
+            if self.may_read_build and self._has_whole_payloads(sql, schema, source.table):
                 return None
             reads_files = self.reads_files and schema == "main"
             return _select_whole_payloads(schema, source.table, reads_files=reads_files)
@@ -181,6 +184,23 @@ class _Rewriter:
             return None
         view = find_our_view(self.connection, schema, source.table)
         return view and self._inline_view(*view, is_named)
+
+    def _has_whole_payloads(self, sql: str, schema: str, table: str) -> bool:
+        """Is it cheap to see that no payload is cut in the topics that ``sql`` reads?
+
+        Then the column stays as it is, so that SQLite can build an index for a join on it.
+        """
+        reads = read_statement_scope(sql, self.values).reads
+        name = quote_name(schema)
+        lookup = (
+            f"select 1 from {name}.build as b, {name}.segments as s "
+            "where not coalesce(s.largest_record <= b.payload_bytes, false) "
+            "and (:topic is null or s.topic = :topic) limit 1"
+        )
+        return table in RECORD_VIEWS and not any(
+            self.connection.execute(lookup, {"topic": topic}).fetchall()
+            for topic in {scope.topic for _, read, scope in reads if read == table}
+        )
 
     def _is_ours(self, schema: str) -> bool:
         return schema == "main" or (
@@ -209,19 +229,6 @@ def _list_stored_sources(statement: Statement) -> Iterator[Source]:
     return (
         it for it in statement.sources if not it.is_function and statement.find_query(it) is None
     )
-
-
-def _has_whole_payloads(connection: SqlConnection, schema: str, table: str) -> bool:
-    """Is it cheap to see that no payload is cut?
-
-    Then the column stays as it is, so that SQLite can build an index for a join on it.
-    """
-    name = quote_name(schema)
-    sql = (
-        f"select 1 from {name}.build as b, {name}.segments as s "
-        "where not coalesce(s.largest_record <= b.payload_bytes, false) limit 1"
-    )
-    return table in RECORD_VIEWS and not connection.execute(sql).fetchall()
 
 
 def _find_uses_with_schema(statement: Statement, source: Source) -> list[slice]:

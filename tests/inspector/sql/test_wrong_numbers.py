@@ -208,6 +208,14 @@ def test_pandas_gets_the_note_on_an_unknown_name_only_without_rows():
     assert pandas(0, "select count(*) from topics where topic in ('pai', 'pay')") == Outcome("1")
 
 
+def test_a_join_on_payloads_gets_an_index_although_another_topic_has_cut_ones():
+    sql = """explain query plan select count(*) from records a join records b using (payload)
+        where a.topic = 'pay' and b.topic = '{}'"""
+    with inspect_db.open(database(100)) as opened:
+        plans = [str(opened.sql(sql.format(topic)).rows) for topic in ("pay", "docs")]
+    assert ["SUBQUERY" in plan for plan in plans] == [False, True]
+
+
 def test_a_repeated_statement_warns_each_time():
     engine = models.engine(database(0))
     with engine.connect() as connection:

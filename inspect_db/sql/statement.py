@@ -12,7 +12,14 @@ from typing import Any
 
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import missing_evidence_message
-from inspect_db.sql import binary_values, checks, double_quotes, functions, parameters, stored_payloads
+from inspect_db.sql import (
+    binary_values,
+    checks,
+    double_quotes,
+    functions,
+    parameters,
+    stored_payloads,
+)
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.notes import causes, payloads
 from inspect_db.sql.result_cache import run_cached
@@ -102,7 +109,11 @@ def prepare_statement(
         user_columns=find_user_columns(connection, sql),
     )
     adapted = stored_payloads.require_whole_payloads(
-        connection, binary_values.compare_as_text(adapted), values, may_read_files=may_read_files, is_generated=is_generated
+        connection,
+        binary_values.compare_as_text(adapted),
+        values,
+        may_read_files=may_read_files,
+        is_generated=is_generated,
     )
     notes = dict.fromkeys((*adapted.notes, *payloads.notes_on_escapes(sql, values)))
     return PreparedStatement(sql, replace(adapted, notes=tuple(notes)), values)

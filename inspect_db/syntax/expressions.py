@@ -14,7 +14,7 @@ from inspect_db.syntax.lexer import tokens_of
 EQUAL: Final = frozenset(("=", "==", "is", "in", "when"))
 UNEQUAL: Final = frozenset(("<>", "!=", "is not", "not in"))
 ORDER: Final = frozenset(("<", "<=", ">", ">="))
-PATTERNS: Final = frozenset(("like", "glob"))
+PATTERNS: Final = frozenset(("like", "ilike", "glob"))
 #: The operator that says the same with the operands swapped.
 MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 COMPOUNDS: Final = frozenset(("union", "intersect", "except", ";"))
@@ -182,6 +182,18 @@ class Expressions:
         terms = self.terms(start)
         return range(start, terms[-1].stop if terms else start)
 
+    @cached_property
+    def operands(self) -> list[range]:
+        """All operands, the inner ones before those that contain them."""
+        operands = []
+        for level in (*map(self.inside, self._closing), self.span):
+            index = level.start
+            while index < level.stop:
+                if operand := self.operand(index):
+                    operands.append(operand)
+                index = max(operand.stop, index + 1)
+        return operands
+
     def _term_end(self, start: int) -> int:
         words, index = self.words, start
         while words[index] in {"+", "-", "~"}:
@@ -247,16 +259,15 @@ class Expressions:
     def comparisons(self) -> list[Comparison]:
         """All comparisons, the inner ones before those that contain them."""
         comparisons = []
-        for level in (*map(self.inside, self._closing), self.span):
-            if self.words[level.start - 1] == "case" and (base := self.operand(level.start)):
-                for index in self.find(level, ("when",)):
-                    comparisons.append(Comparison(base, "when", self.operand(index + 1)))
-            index = level.start
-            while index < level.stop:
-                left = self.operand(index)
-                found = self.read_comparisons(left) if left else []
+        end = 0
+        for left in self.operands:
+            if self.words[left.start - 1] == "case":
+                whens = self.find(self.levels[left.start], ("when",))
+                comparisons += (Comparison(left, "when", self.operand(it + 1)) for it in whens)
+            # In ``a = b = c``, it is not ``b`` that is compared with ``c``.
+            if left.stop != end and (found := self.read_comparisons(left)):
                 comparisons += (comparison for comparison in found if comparison.right)
-                index = max(found[-1].right.stop if found else left.stop, index + 1)
+                end = found[-1].right.stop
         return comparisons
 
     def read_comparisons(self, left: range) -> list[Comparison]:

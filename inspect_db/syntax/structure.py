@@ -32,7 +32,8 @@ class Item(NamedTuple):
 class Source(NamedTuple):
     """An entry of a ``from`` clause. Without an alias of its own, ``alias`` is the ``table``.
 
-    ``span`` is the name with its schema. A subquery has its ``query`` instead.
+    ``span`` is the name with its schema. A subquery has its ``query`` instead. In DuckDB, an alias
+    can rename the first ``columns``.
     """
 
     schema: str
@@ -42,6 +43,7 @@ class Source(NamedTuple):
     query: range | None = None
     is_function: bool = False
     has_alias: bool = False
+    columns: tuple[str, ...] = ()
     join: Join = "inner"
     index_hint: range = range(0)
     on: range = range(0)
@@ -256,12 +258,14 @@ class Statement(Expressions):
         rest = range(index, self._skip_join_kinds(entry.stop))
         has_alias = bool(rest) and words[index] not in _AFTER_ALIAS
         rest = rest[has_alias:]
+        columns = self._read_names(rest.start) if rest else ()
         is_known = not rest or words[rest.start] in _AFTER_ALIAS
         on, using = self.find(rest, ("on",)), self.find(rest, ("using",))
         return source._replace(
             alias=self.name(index) if has_alias else source.table,
             is_function=has_brackets and source.query is None,
             has_alias=has_alias,
+            columns=columns,
             join=self._read_join(start) if is_known else "other",
             index_hint=self.split(rest, ("on", "using"))[0] if is_known else range(0),
             on=range(on[0] + 1, rest.stop) if on else range(0),

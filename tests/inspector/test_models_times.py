@@ -74,4 +74,4 @@ def test_a_literal_is_converted_or_refused_in_a_statement_without_parameters(con
     second = connection.scalar(sa.select(func.min(AT)))[:19]
     assert connection.scalar(sa.text(sql.format(f"'{second}Z'"))) == 1
     with pytest.raises(QueryError, match="another form"):
-        connection.scalar(sa.text(sql.format("datetime('now')")))
+        connection.scalar(sa.text(sql.format("datetime('now', 'start of day') || '+02:00'")))

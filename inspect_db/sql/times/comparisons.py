@@ -7,14 +7,15 @@ operand (:mod:`inspect_db.sql.times.forms`). The column is left as it is, so its
     at > T, at <= T     the end of T; refused for a minute or more, which people read in two ways
     at = T, at in (T)   at between the beginning and the end
 
-Two computed times must have the same shape. The exception is a shorter one that sorts like the
-beginning of its period, as in ``at >= date('now')``.
+Two computed times must have the same shape. A shorter one can sort like the beginning of its
+period, as in ``at >= date('now')``. One with seconds, such as ``datetime('now')``, is converted.
 """
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from cursus.formats.timestamps import SECOND
@@ -31,6 +32,7 @@ from inspect_db.sql.times.forms import (
     UserColumn,
     Value,
     is_dated,
+    may_be_time,
     shape_of,
 )
 from inspect_db.syntax.expressions import EQUAL, MIRRORED, ORDER, PATTERNS, UNEQUAL, Comparison
@@ -47,7 +49,9 @@ _BESIDE: Final = ">="
 _EXACTLY: Final = "when"
 _EXAMPLE: Final = "2026-09-15T12:00:00Z"
 _FIRST_OF_YEAR: Final = "0000-01-01T00:00:00.000000000Z"
-_MILLISECONDS: Final = "0000-00-00T00:00:00.000"
+#: The shapes of computed times that can be converted to the stored one.
+_WITH_SECONDS: Final = re.compile(r"0000-00-00[T ]00:00:00(\.000)?Z?")
+_CLOCK_LIKE: Final = re.compile(r"\d\d:\d\d")
 #: Shapes that sort by time and have no other zone than UTC.
 _WRITABLE: Final = re.compile(r"0000-00(-00([T ]00(:00(:00(\.0{1,9})?)?)?Z?)?)?")
 #: Values that sort before or behind every time, with which people write "no limit".
@@ -64,6 +68,11 @@ _SQLITE_TIME: Final = re.compile(
 _DIGITS_AS_TEXT: Final = (
     "a part of a time is text, which is greater than every number; write cast(PART as integer)"
 )
+_MISUSES: Final[dict[Form, str]] = {
+    "year": "a time is text, and as a number it is only its year; compare it without cast(), "
+    "calculate with unixepoch(TIME), which gives seconds, or use date(TIME)",
+    "zoneless": "the type timestamp ignores the zone of a time; write timestamptz",
+}
 _COMPARING_FUNCTIONS: Final = frozenset(("min", "max", "least", "greatest", "nullif"))
 
 
@@ -81,6 +90,10 @@ class _Range(NamedTuple):
 
     low: str
     high: str
+
+
+#: New SQL, in which a span stands for that part of the statement.
+type _Template = tuple[str | range, ...]
 
 
 class _WrongComparison(Exception):
@@ -136,25 +149,30 @@ class _Converter:
         self._forms = forms
         self._statement = forms.statement
         self._may_change = may_change
-        self._comparisons = forms.statement.comparisons
-        #: The new SQL of each value, or ``None`` if a comparison needs the value as it is.
-        self._values: dict[range, str | None] = {}
-        #: The equalities that become ranges: the span, its column, its operator and the ranges.
-        self._equalities: list[tuple[range, range, str, list[_Range | range]]] = []
+        #: The new SQL of each span, or ``None`` if a comparison needs a value as it is.
+        self._changes: dict[range, _Template | None] = {}
+        #: The comparison or the call that is being checked.
+        self._place = range(0)
 
     def run(self) -> None:
         """Check all comparisons. Raises :class:`QueryError`."""
         statement = self._statement
-        place = range(0)
         try:
-            for comparison in self._comparisons:
-                place = comparison.span
-                self._check_comparison(comparison)
+            for span, misuse in self._forms.find_misuses():
+                self._place = span
+                raise _WrongComparison(_MISUSES[misuse])
+            for _, group in groupby(statement.comparisons, lambda it: it.left):
+                comparisons = list(group)
+                if [it.operator for it in comparisons] == [">=", "<="]:
+                    self._check_between(*comparisons)
+                else:
+                    for comparison in comparisons:
+                        self._check_comparison(comparison)
             for function, arguments in statement.calls():
-                place = range(arguments[0].start - 2, arguments[-1].stop + 1)
+                self._place = range(arguments[0].start - 2, arguments[-1].stop + 1)
                 self._check_call(function, arguments)
         except _WrongComparison as wrong:
-            text = " ".join(statement.text(place).split())
+            text = " ".join(statement.text(self._place).split())
             shown = text if len(text) <= 120 else f"{text[:60]} … {text[-60:]}"
             raise QueryError(f"in {shown}: {wrong}") from None
 
@@ -168,33 +186,33 @@ class _Converter:
         def read(span: range) -> str:
             return texts[span.start] + "".join(gaps[index] + texts[index] for index in span[1:])
 
-        def replace(span: range, sql: str) -> None:
-            for index in span[1:]:
-                gaps[index] = texts[index] = ""
-            # The comment makes each replacement unique, so that it can be undone in column names.
-            texts[span.start] = f"(/*t{span.start}*/{sql})"
-            originals[texts[span.start]] = statement.text(span)
-
-        for span, sql in sorted(self._values.items(), key=lambda item: len(item[0])):
-            if sql is not None:
-                replace(span, sql)
-        for span, column_span, operator, choices in self._equalities:
-            column = read(column_span)
-            condition = " or ".join(
-                f"{column} between '{choice.low}' and '{choice.high}'"
-                if isinstance(choice, _Range)
-                else f"{column} = {read(choice)}"
-                for choice in choices
-            )
-            if operator in {"is", "is not"}:
-                condition += f" and {column} is not null"
-            replace(span, f"not ({condition})" if operator in UNEQUAL else condition)
+        for span in sorted(self._changes, key=len):
+            if template := self._changes[span]:
+                sql = "".join(read(it) if isinstance(it, range) else it for it in template)
+                for index in span[1:]:
+                    gaps[index] = texts[index] = ""
+                # The comment makes each new part unique, so that it can be undone in column names.
+                texts[span.start] = f"(/*t{span.start}*/{sql})"
+                originals[texts[span.start]] = statement.text(span)
         parts = (gap + text for gap, text in zip(gaps, texts, strict=True))
         return "".join(parts) + statement.sql[ends[-1] :], originals
 
     # -- the places that compare -----------------------------------------------------------------
 
+    def _check_between(self, low: Comparison, high: Comparison) -> None:
+        """In ``T between a and b``, the end of ``T`` must reach ``a``, and its beginning ``b``."""
+        sides: list[_Template | None] = []
+        for comparison in (low, high):
+            self._check_comparison(comparison)
+            sides.append(self._changes.pop(comparison.left, None))
+        if any(sides):
+            first, second = (side or (low.left,) for side in sides)
+            negation = "not " if self._statement.words[low.left.stop] == "not" else ""
+            both = (*first, " >= ", low.right, " and ", *second, " <= ", high.right)
+            self._changes[high.span] = (f"{negation}(", *both, ")")
+
     def _check_comparison(self, comparison: Comparison) -> None:
+        self._place = comparison.span
         statement, forms = self._statement, self._forms
         left, operator, right = comparison
         if operator in PATTERNS:
@@ -206,18 +224,15 @@ class _Converter:
                 self._check_rows(forms.of_row(left), _EXACTLY, forms.of_table(right))
                 return
             candidates = statement.list_items(right) or candidates
-        whole = comparison.span
         if operator in EQUAL | UNEQUAL and operator != _EXACTLY:
-            if self._widen_equality(whole, left, operator, candidates):
+            if self._widen_equality(left, operator, candidates):
                 return
-            if candidates == [right] and self._widen_equality(whole, right, operator, [left]):
+            if candidates == [right] and self._widen_equality(right, operator, [left]):
                 return
         for candidate in candidates:
             self._check_rows(forms.of_row(left), operator, forms.of_row(candidate))
 
-    def _widen_equality(
-        self, whole: range, column: range, operator: str, candidates: Sequence[range]
-    ) -> bool:
+    def _widen_equality(self, column: range, operator: str, candidates: Sequence[range]) -> bool:
         """Turn an equality into ranges if a candidate is a period. Return whether one is."""
         own = self._forms.of(column)
         choices: list[_Range | range] = [*candidates]
@@ -232,10 +247,16 @@ class _Converter:
         if choices == candidates or not self._may_change:
             return False
         self._convert_alternatives(own)
+        parts: list[str | range] = []
         for choice in choices:
             if isinstance(choice, range):
                 self._check_pair(own, operator, self._forms.of(choice))
-        self._equalities.append((whole, column, operator, choices))
+                parts += (" or ", column, " = ", choice)
+            else:
+                parts += (" or ", column, f" between '{choice.low}' and '{choice.high}'")
+        if operator in {"is", "is not"}:
+            parts += (" and ", column, " is not null")
+        self._changes[self._place] = ("not (" if operator in UNEQUAL else "(", *parts[1:], ")")
         return True
 
     def _check_rows(
@@ -249,7 +270,7 @@ class _Converter:
         if function in _COMPARING_FUNCTIONS and len(arguments) > 1:
             # A comparison of the result has already decided which end of a period it needs.
             operands = [
-                [it for it in forms if not (isinstance(it, Value) and it.span in self._values)]
+                [it for it in forms if getattr(it, "span", None) not in self._changes]
                 for forms in map(self._forms.of, arguments)
             ]
             for other in operands[1:]:
@@ -269,12 +290,17 @@ class _Converter:
     def _check_pattern(self, column: list[Form], operator: str, pattern: list[Form]) -> None:
         match column, pattern:
             case [Shaped(shape) as form], [Value(str(text))] if is_dated(form):
-                wildcards = "[%_]" if operator == "like" else r"[*?\[]"
-                start, *rest = re.split(wildcards, text.upper() if operator == "like" else text)
+                if operator == "glob":
+                    start, *rest = re.split(r"[*?]|\[.*?\]", text)
+                else:
+                    start, *rest = re.split("[%_]", text.upper())
                 fits = (
                     shape.upper().startswith(shape_of(start)) if rest else shape_of(start) == shape
                 )
-                if TIME_LIKE.match(start) and not fits:
+                timed = (it for it in rest if TIME_LIKE.match(it) or _CLOCK_LIKE.search(it))
+                if (TIME_LIKE.match(start) and not fits) or any(
+                    shape_of(it) not in shape.upper() for it in timed
+                ):
                     example = _fill(shape, to_sql_time(parse_period(_EXAMPLE).first) or "")
                     raise _WrongComparison(
                         f"no time can match this pattern, because the times look like {example}; "
@@ -284,14 +310,11 @@ class _Converter:
     # -- two operands --------------------------------------------------------------------------
 
     def _check_pair(self, left: list[Form], operator: str, right: list[Form]) -> None:
-        if "misused" in left or "misused" in right:
-            raise _WrongComparison(
-                "a stored time is text, and as a number it is only its year; "
-                "calculate with unixepoch(TIME), which gives seconds, or use date(TIME)"
-            )
-        if any(map(_may_be_time, right)):
+        if "year" in left or "year" in right:  # from a view
+            raise _WrongComparison(_MISUSES["year"])
+        if any(map(may_be_time, right)):
             left = self._sample(left)
-        if any(map(_may_be_time, left)):
+        if any(map(may_be_time, left)):
             right = self._sample(right)
         for own, own_operator, other in (
             (left, operator, right),
@@ -300,7 +323,7 @@ class _Converter:
             for form in other:
                 if isinstance(form, Value):
                     self._check_value(own, own_operator, form, is_alternative=len(other) > 1)
-                else:
+                elif not self._convert_computed(own, own_operator, form):
                     for shaped in (it for it in own if isinstance(it, Shaped)):
                         self._check_computed(shaped, own_operator, form)
             if not any(map(is_dated, other)):
@@ -320,6 +343,27 @@ class _Converter:
                 columns = [it for it in forms if not isinstance(it, Value)]
                 self._check_value(columns, _BESIDE, form, is_alternative=True)
 
+    def _convert_computed(self, own: Sequence[Form], operator: str, other: Form) -> bool:
+        """Give a call such as ``datetime('now')`` the stored shape. Return whether that is done."""
+        if not (isinstance(other, Shaped) and other.span and _WITH_SECONDS.fullmatch(other.shape)):
+            return False
+        is_prefix = STORED.startswith(other.shape)
+        if (
+            _dated_shapes(own) != {STORED}
+            or operator not in ORDER
+            or (is_prefix and operator in _FROM_BEGINNING)
+        ):
+            return False
+        # A call behind an alias can also be a result, which must keep its form.
+        if other.span.start not in self._place or not self._may_change:
+            return False
+        length = len(other.shape.removesuffix("Z"))
+        rest = STORED[length:].replace("0", "0" if operator in _FROM_BEGINNING else "9")
+        self._record(
+            other.span, ("replace(substr(", other.span, f", 1, {length}), ' ', 'T') || '{rest}'")
+        )
+        return True
+
     def _check_computed(self, own: Shaped, operator: str, other: Form) -> None:
         """Check ``own operator other``. The caller also checks the mirrored comparison."""
         match other:
@@ -327,11 +371,13 @@ class _Converter:
                 cause = "a number"
             case "number column" if is_dated(own):
                 cause = "a number"
-            case "json" | "unknown" if own.shape == STORED:
+            case "json" | "unknown" if own.shape == STORED or (
+                other == "json" and is_dated(own) and ":" in own.shape
+            ):
                 cause = "a value whose form is unknown"
             case Shaped(shape) if shape != own.shape and (is_dated(own) or is_dated(other)):
                 if own.shape.startswith(shape):
-                    self._check_shorter(own, operator, other)
+                    self._check_shorter(operator)
                     return
                 if shape.startswith(own.shape) or shape == STORED:
                     return
@@ -345,13 +391,9 @@ class _Converter:
             f"{self._advice()}"
         )
 
-    def _check_shorter(self, own: Shaped, operator: str, other: Shaped) -> None:
-        """Check a comparison with a text that is like the beginning of ``own``."""
+    def _check_shorter(self, operator: str) -> None:
+        """Check a comparison with a text that is like the beginning of a time."""
         if operator in _FROM_BEGINNING:
-            return
-        if (own.shape, other.shape) == (STORED, _MILLISECONDS) and operator in ORDER:
-            if other.span and self._may_change:
-                self._values[other.span] = f"{self._statement.text(other.span)} || '000000Z'"
             return
         raise _WrongComparison(
             "a time is compared with a shorter one, which only works with >= and <; compare "
@@ -363,7 +405,7 @@ class _Converter:
             return "write cast(VALUE as timestamptz) on both sides"
         return (
             "write strftime('%Y-%m-%dT%H:%M:%f000000Z', VALUE, 'auto') for each value that is not "
-            "a stored time"
+            "a stored time, and VALUE / 1000.0 in it for milliseconds"
         )
 
     # -- a literal or a parameter --------------------------------------------------------------
@@ -377,6 +419,8 @@ class _Converter:
         is_time_like = bool(TIME_LIKE.match(text))
         # A literal such as that in ``coalesce(ended, 'never')``, unless it is seconds since 1970.
         is_fallback = is_alternative and not form.is_parameter and not text[8:9].isdigit()
+        if isinstance(value, str) and text.isdecimal():
+            self._check_digits(own, text)
         if _NO_LIMIT.fullmatch(text) and (shapes or isinstance(value, str)):
             return
         if isinstance(value, str) and shape_of(text) in shapes:
@@ -390,6 +434,15 @@ class _Converter:
         elif is_time_like or not (is_fallback or self._is_marker(form, own)):
             raise _WrongComparison(_explain_no_time(value))
 
+    @staticmethod
+    def _check_digits(own: Sequence[Form], text: str) -> None:
+        """Refuse ``strftime('%H', at) < '9'``, because ``'10'`` sorts before ``'9'``."""
+        match own:
+            case [Shaped("00" | "000" as shape)] if len(text) < len(shape):
+                raise _WrongComparison(
+                    f"this part of a time has {len(shape)} digits; write '{text.zfill(len(shape))}'"
+                )
+
     def _check_value_beside_no_date(self, own: Sequence[Form], operator: str, form: Value) -> None:
         text = str(form.value)
         shapes = {it.shape for it in own if isinstance(it, Shaped)}
@@ -399,7 +452,7 @@ class _Converter:
         elif shape_of(text) in shapes:
             return
         elif shapes == {CLOCK}:
-            if operator not in ORDER or not CLOCK.startswith(shape_of(text)):
+            if operator not in _FROM_BEGINNING or not CLOCK.startswith(shape_of(text)):
                 raise _WrongComparison(f"{text[:40]!r} is not a time of day like '12:00:00'")
         elif not TIME_LIKE.match(text):
             return
@@ -418,7 +471,10 @@ class _Converter:
 
     def _is_marker(self, form: Value, own: Sequence[Form]) -> bool:
         """Does the statement give a word a meaning, as in ``:t = 'all' or at > :t``?"""
-        pairs = ([*self._forms.of(it.left), *self._forms.of(it.right)] for it in self._comparisons)
+        pairs = (
+            [*self._forms.of(it.left), *self._forms.of(it.right)]
+            for it in self._statement.comparisons
+        )
         return any(isinstance(it, Value) and it.value == form.value for it in own) or any(
             len(pair) == 2 and all(isinstance(it, Value) and it.value == form.value for it in pair)
             for pair in pairs
@@ -434,7 +490,7 @@ class _Converter:
             raise _WrongComparison(
                 f"the other side has its times in a form that does not sort; {self._advice()}"
             )
-        low, high = _write_period(period, shape)
+        low, high = _write_period(period, shape, needs_end=operator not in _FROM_BEGINNING)
         if operator in _FROM_BEGINNING:
             self._replace(form, f"'{low}'")
         elif operator not in ORDER:
@@ -465,10 +521,14 @@ class _Converter:
         if form.span is None or not self._may_change:
             if sql is not None:
                 raise _WrongComparison(f"a view must write {form.value!r} as {sql}")
-        elif self._values.setdefault(form.span, sql) != sql:
+        else:
+            self._record(form.span, (sql,) if sql else None)
+
+    def _record(self, span: range, template: _Template | None) -> None:
+        if self._changes.setdefault(span, template) != template:
             raise _WrongComparison(
-                f"{form.value!r} has an alias that is compared in two ways; write the time itself "
-                "or a parameter in each comparison"
+                f"{self._statement.text(span)} is compared in two ways; write the time itself or a "
+                "parameter in each comparison, and >= and <= in place of between"
             )
 
 
@@ -479,10 +539,6 @@ def _explain_no_time(value: object) -> str:
         f"{value} is a number, but times are stored as text; write a time like '{_EXAMPLE}', or "
         "compare unixepoch(TIME) with seconds since 1970"
     )
-
-
-def _may_be_time(form: Form) -> bool:
-    return is_dated(form) or (isinstance(form, Value) and bool(TIME_LIKE.match(str(form.value))))
 
 
 def _dated_shapes(forms: Sequence[Form]) -> set[str]:
@@ -507,13 +563,13 @@ def _read_period(value: object) -> Period | None:
     return None
 
 
-def _write_period(period: Period, shape: str) -> _Range:
+def _write_period(period: Period, shape: str, *, needs_end: bool = True) -> _Range:
     """The texts of a shape between which a period lies."""
     first, last = (str(to_sql_time(it)) for it in period)
     length = len(shape.removesuffix("Z"))
     low, high = _fill(shape, first), _fill(shape, last)
     begins_inside = first[length:] != _FIRST_OF_YEAR[length:]
-    ends_inside = _fill(shape, str(to_sql_time(period.last + 1))) == high
+    ends_inside = needs_end and _fill(shape, str(to_sql_time(period.last + 1))) == high
     if ":00:00" not in shape and (begins_inside or ends_inside):
         raise _WrongComparison(
             f"the time is more exact than the other side, which looks like '{low}'; compare the "

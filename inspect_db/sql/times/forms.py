@@ -7,7 +7,7 @@ key.
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -40,9 +40,10 @@ _PASSING: Final = frozenset(
     {"nullif", "lag", "lead", "first_value", "last_value", "nth_value", "likely", "unlikely"}
     | {"any_value", "arg_min", "arg_max", "min_by", "max_by", "first", "last"}
 )
-_NUMERIC: Final = frozenset(
-    {"julianday", "unixepoch", "count", "length", "instr", "sum", "total", "avg", "abs", "round"}
-)
+_NUMERIC: Final = frozenset(("julianday", "unixepoch", "count", "length", "instr"))
+_CALCULATING: Final = frozenset(("sum", "total", "avg", "abs", "round"))
+_CASTS: Final = frozenset(("cast", "try_cast"))
+_ZONE: Final = re.compile(r":\d\d(\.\d+)? ?[+-](?!00:?(00)?$)\d")
 _RESPELLING: Final[dict[str, Callable[[str], str]]] = {
     "trim": str.strip,
     "upper": str.upper,
@@ -83,10 +84,13 @@ class UserColumn:
 
 
 #: ``number`` is a computed number, and ``number column`` one to which SQLite may convert a text.
-#: ``native`` is a date or a timestamp of DuckDB. ``json`` comes from a document, ``unknown`` is
-#: made from a time in a way that is not followed, and ``misused`` is a stored time in a sum.
-type Opaque = Literal["number", "number column", "native", "json", "unknown", "misused", "null"]
-type Form = Value | Shaped | UserColumn | Opaque
+#: ``native`` is a date or a timestamp of DuckDB. ``json`` comes from a document, and ``unknown`` is
+#: made from a time in a way that is not followed.
+type Opaque = Literal["number", "number column", "native", "json", "unknown", "null"]
+#: A time that was turned into its ``year``, or into a ``zoneless`` timestamp, is wrong anywhere.
+type Misuse = Literal["year", "zoneless"]
+_MISUSES: Final[tuple[Misuse, ...]] = ("year", "zoneless")
+type Form = Value | Shaped | UserColumn | Opaque | Misuse
 
 
 class _Column(NamedTuple):
@@ -102,6 +106,11 @@ def shape_of(text: str) -> str:
 def is_dated(form: Form) -> bool:
     """Is this text that begins with a year and a month?"""
     return isinstance(form, Shaped) and form.shape.startswith(("0000-00", "0000/00"))
+
+
+def may_be_time(form: Form) -> bool:
+    """Is this a dated text, or a value that somebody meant as a time?"""
+    return is_dated(form) or (isinstance(form, Value) and bool(TIME_LIKE.match(str(form.value))))
 
 
 class Forms:
@@ -144,6 +153,14 @@ class Forms:
         schema = self.statement.name(span[0]) if len(span) == 3 else ""
         return [it.forms() for it in self._source_columns(Source(schema, name, span=span))]
 
+    def find_misuses(self) -> Iterator[tuple[range, Misuse]]:
+        """Yield the calculations and casts that lose a part of a time."""
+        statement = self.statement
+        for span in (it for it in statement.operands if len(it) > 1):
+            is_call = statement.words[span.start] in _CALCULATING | _CASTS
+            if is_call or self.is_duckdb or len(statement.terms(span.start)) > 1:
+                yield from ((span, it) for it in _MISUSES if it in self.of(span))
+
     def read_sources(self) -> None:
         """Fill ``views`` with those that the statement reads, even if it compares nothing."""
         for source in self.statement.sources:
@@ -177,8 +194,8 @@ class Forms:
             return ["json"]
         forms = [form for term in terms for form in self._of_term(term)]
         if self.is_duckdb:
-            return ["native"] if "native" in forms else []
-        return ["misused" if "misused" in forms or Shaped(STORED) in forms else "number"]
+            return [form for form in forms if form in {"native", "zoneless"}]
+        return _as_number(forms, "number")
 
     def _of_concatenation(self, terms: Sequence[range], span: range) -> list[Form]:
         parts = [self._of_term(term) for term in terms]
@@ -188,7 +205,7 @@ class Forms:
                 return [Value("".join(str(value.value) for value in values), span)]
             case _ if ["null"] in parts:
                 return ["null"]
-            case [first, *_] if not self._derive(first):
+            case [first, *_] if not _derive(first):
                 return []
         shape = ""
         for part in parts:
@@ -207,7 +224,9 @@ class Forms:
         if len(span) > 2 and words[span[-2]] == ":":
             return self._of_cast(self._of_term(span[:-2]), last.removeprefix(":"))
         if first in {"+", "-", "~"}:
-            return self._of_term(span[1:]) if first == "+" or last[0].isdigit() else ["number"]
+            if first == "-" and len(span) == 2 and last.isdecimal():
+                return [Value(-int(last), span)]
+            return self._of_term(span[1:]) if first == "+" else ["number"]
         if first == "(":
             row = self.of_row(span)
             return row[0] if len(row) == 1 else []
@@ -224,6 +243,8 @@ class Forms:
             return ["null"]
         if first == "null":
             return ["null"]
+        if first == "timestamp" and last[0] == "'":
+            return self._of_cast(self._of_term(span[1:]), first)
         if last[0] == "'" or first == "interval":
             return [] if first == "x" else ["native"]
         if words[span.start + 1] == "(":
@@ -247,20 +268,26 @@ class Forms:
         if type_ in _TEXT_TYPES:
             return ["unknown" if form == "native" else form for form in operand]
         if self.is_duckdb:
+            texts = (str(form.value) for form in operand if isinstance(form, Value))
+            if type_ in {"timestamp", "datetime"} and any(map(_ZONE.search, texts)):
+                return ["zoneless"]
             return ["native"] if type_.startswith(("date", "timestamp")) else []
         if type_ == "blob":
-            return self._derive(operand)
+            return _derive(operand)
         # SQLite has no type for times, so ``cast(at as date)`` is the number of the year.
-        return ["misused" if Shaped(STORED) in operand else "number column"]
+        if type_.startswith(("date", "time")) and any(map(may_be_time, operand)):
+            return ["year"]
+        return _as_number(operand, "number column")
 
     def _of_call(self, function: str, span: range) -> list[Form]:
         statement = self.statement
         inside = statement.inside(span.start + 1)
         if statement.words[inside.start] == "distinct":
             inside = inside[1:]
-        if function in {"cast", "try_cast"}:
+        if function in _CASTS:
             operand, *rest = statement.split(inside, ("as",))
-            return self._of_cast(self.of(operand), statement.words[rest[0].start]) if rest else []
+            type_ = "".join(statement.words[index] for part in rest for index in part)
+            return self._of_cast(self.of(operand), type_.partition("(")[0])
         if function in _NUMERIC:
             return ["number"]
         if function in _FROM_JSON:
@@ -269,6 +296,8 @@ class Forms:
         if self.is_duckdb and function in {"date", "now", "date_trunc", "to_timestamp"}:
             return ["native"]
         arguments = [self.of(part) for part in statement.split(inside)]
+        if function in _CALCULATING:
+            return ["number"] if self.is_duckdb else _as_number(arguments[0], "number")
         constants = [
             part[0].value if len(part) == 1 and isinstance(part[0], Value) else None
             for part in arguments
@@ -276,7 +305,6 @@ class Forms:
         if function in _SHAPES:
             has_decimals = function != "date" and {"subsec", "subsecond"} & {*constants}
             return [Shaped(_SHAPES[function] + (".000" if has_decimals else ""), span)]
-        change: Callable[[str], str]
         match function, constants:
             case _ if function in _CHOOSING:
                 return [form for argument in arguments for form in argument]
@@ -288,37 +316,18 @@ class Forms:
                 return [Shaped(self._shape_of_format(format_), span)]
             case "strftime", [_, str(format_)] if self.is_duckdb:
                 return [Shaped(self._shape_of_format(format_), span)]
-            case "substr" | "substring", [_, int(start), int(length)] if start > 0:
-                change = lambda text: text[start - 1 : start - 1 + length]  # noqa: E731
-            case "left", [_, int(length)]:
-                change = lambda text: text[:length]  # noqa: E731
-            case "replace", [_, str(old), str(new)] if old and not re.search("[0-9]", old):
-                change = lambda text: text.replace(old, new)  # noqa: E731
-            case _, [_] if function in _RESPELLING:
-                change = _RESPELLING[function]
-            case _:
-                return self._derive([form for argument in arguments for form in argument])
+        if (change := _find_change(function, constants)) is None:
+            return _derive([form for argument in arguments for form in argument])
         match arguments[0]:
             case [Shaped(shape)]:
                 return [Shaped(shape_of(change(shape)), span)]
             case [Value(str(text)) as value]:
                 return [replace(value, value=change(text), span=span)]
-        return self._derive(arguments[0])
+        return _derive(arguments[0])
 
     def _shape_of_format(self, format_: str) -> str:
         fields = _DUCKDB_FIELDS if self.is_duckdb else _FIELDS
         return shape_of(re.sub("%(.)", lambda field: fields.get(field[1], field[0]), format_))
-
-    @staticmethod
-    def _derive(forms: Sequence[Form]) -> list[Form]:
-        """The form of what is made from these forms in an unknown way."""
-        has_time = any(
-            form == "unknown"
-            or is_dated(form)
-            or (isinstance(form, Value) and TIME_LIKE.match(str(form.value)))
-            for form in forms
-        )
-        return ["unknown"] if has_time else []
 
     # -- names ---------------------------------------------------------------------------------
 
@@ -334,7 +343,9 @@ class Forms:
             for item in () if qualifier else select.items:
                 if item.name == name and span.start not in item.span:
                     return self.of(item.span)
-        return _forms_of_our_column(name)
+        # DuckDB has more ways to define a name than are followed, such as ``* rename (…)``.
+        is_missed = self.is_duckdb and all(map(self._source_columns, statement.sources))
+        return _forms_of_our_column(name) or (["unknown"] if is_missed else [])
 
     def _all_columns(self, select: Select, qualifier: str) -> list[_Column]:
         return [
@@ -374,7 +385,9 @@ class Forms:
     def _source_columns(self, source: Source) -> list[_Column]:
         if source not in self._tables:
             self._tables[source] = []  # a recursive query finds itself
-            self._tables[source] = self._read_source(source)
+            columns = self._read_source(source)
+            renamed = map(_Column, source.columns, (column.forms for column in columns))
+            self._tables[source] = [*renamed, *columns[len(source.columns) :]]
         return self._tables[source]
 
     def _read_source(self, source: Source) -> list[_Column]:
@@ -434,6 +447,31 @@ class Forms:
             view.statement.span, [view.statement.name(it.start) for it in listed]
         )
         return [_Column(column.name, partial(without_spans, column)) for column in columns]
+
+
+def _find_change(function: str, constants: Sequence[object]) -> Callable[[str], str] | None:
+    """What a function does to the text in its first argument, if that is known."""
+    match function, constants:
+        case "substr" | "substring", [_, int(start)] if start >= 0:
+            return lambda text: text[max(start - 1, 0) :]
+        case "substr" | "substring", [_, int(start), int(length)] if start >= 0 and length > 0:
+            return lambda text: text[max(start - 1, 0) : start - 1 + length]
+        case "left", [_, int(length)]:
+            return lambda text: text[:length]
+        case "replace", [_, str(old), str(new)] if old and not re.search("[0-9]", old):
+            return lambda text: text.replace(old, new)
+    return _RESPELLING.get(function) if len(constants) == 1 else None
+
+
+def _derive(forms: Sequence[Form]) -> list[Form]:
+    """The form of what is made from these forms in an unknown way."""
+    return ["unknown"] if "unknown" in forms or any(map(may_be_time, forms)) else []
+
+
+def _as_number(forms: Sequence[Form], number: Opaque) -> list[Form]:
+    """The form of a number that SQLite makes from these. Of a text, it reads the first digits."""
+    is_time = "year" in forms or any(map(is_dated, forms))
+    return ["year" if is_time else number]
 
 
 def _forms_of_our_column(name: str) -> list[Form]:

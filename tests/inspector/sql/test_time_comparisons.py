@@ -168,6 +168,9 @@ def test_every_form_of_a_time_selects_what_datetime_selects():
             f"select * from (select type, lag(at) over (order by at) p from events) where p = {T}",
             "de",
         ),
+        (f"{T} between at and coalesce(at, '9999')", "cd"),
+        (f"{T} not between at and at", "abef"),
+        ("type = 'a' and '2027-01-04 23:59:59' between at and at or 0", "a"),
         # These were right without a conversion.
         ("date(at) = '2027-01-05'", "bcde"),
         ("strftime('%d.%m.%Y', at) = '05.01.2027' and time(at) >= '16:39'", "bcde"),
@@ -184,7 +187,17 @@ def test_every_form_of_a_time_selects_what_datetime_selects():
         ("at > '' and at > 0 and at <= '9999-12-31' and at < coalesce(null, 'z')", "abcdef"),
         ("coalesce(at, 'never') = 'never'", "n"),
         ("type = '2027-01-05 16:39' or type || 'x' > '2027-01-05 16:39' and type < 'b'", "a"),
+        ("substr(at, 0, 17) = '2027-01-05T16:39' and substr(at, 21) >= '25'", "bd"),
+        ("cast(substr(at, 1, 4) as integer) + 1 = 2028 and substr(at, -4, 3) = '999'", "a"),
+        ("at like '%T16:39:53%' and at not like '%error%'", "cd"),
         # Other shapes than the stored one.
+        ("date(at) >= '2027-01-06T00:00:00Z'", "f"),
+        (f"at > datetime({T})", "ef"),
+        ("at >= datetime('5 Jan 2027, 16:39:54', '-1 second')", "cdef"),
+        (f"at <= strftime('%Y-%m-%dT%H:%M:%SZ', {T})", "abcd"),
+        (f"datetime({T}) between at and at", "cd"),
+        (f"coalesce(at, datetime({T})) > (select min(at) from events)", "bcdefn"),
+        ("at > (select datetime(max(at), '-1 hour') from events)", "f"),
         (f"at > strftime('%Y-%m-%dT%H:%M:%f', {T})", "def"),
         (f"datetime(at) = {T}", "cd"),
         ("datetime(at) >= '2027-01-05T16:39:53.1Z'", "ef"),
@@ -204,10 +217,8 @@ def test_a_time_is_right_in_every_place(events, sql, expected):
     [
         ("at > '2027-01-05'", "for its beginning, or write '2027-01-05T23:59:59Z' for its end"),
         ("at between '2027-01-05 16:00' and '2027-01-05 17:00'", "'2027-01-05T17:00:59Z'"),
-        ("at > datetime('now', '-1 minute')", "another form"),
-        ("current_timestamp > e.at", "another form"),
-        ("at > (select datetime(max(at), '-1 hour') from events)", "another form"),
-        ("at >= strftime('%Y-%m-%dT%H:%M:%SZ', 'now')", "another form"),
+        ("at = datetime('now')", "another form"),
+        ("select datetime(at) as t from events where at > t", "another form"),
         ("max(at, datetime('now')) = at", "another form"),
         ("at = date('now')", "a shorter one"),
         ("at between date('now') and date('now')", "a shorter one"),
@@ -216,6 +227,17 @@ def test_a_time_is_right_in_every_place(events, sql, expected):
         ("at > 1799167193", "is a number"),
         ("at - at > 5", "only its year"),
         ("cast(at as date) = '2027-01-05'", "only its year"),
+        ("select max(at) - min(at) from events", "only its year"),
+        ("select at - lag(at) over (order by at) from events", "only its year"),
+        ("select avg(at) from events", "only its year"),
+        ("select date(at) - 7 from events", "only its year"),
+        ("select count(*) from events group by cast(at as date)", "only its year"),
+        (f"at >= cast({T} as datetime)", "compare it without cast()"),
+        ("strftime('%H', at) < '9'", "write '09'"),
+        ("time(at) between '16:00' and '16:39'", "a time of day like"),
+        ("datetime(at) = type ->> 'sent'", "form is unknown"),
+        ("at like '%16:39:53Z'", "no time can match"),
+        ("at like '%2027-01-05 16:39%'", "no time can match"),
         ("strftime('%H', at) = 16", "cast(PART as integer)"),
         ("unixepoch(at) > strftime('%s', 'now')", "cast(PART as integer)"),
         (f"unixepoch(at) > {T}", "the other side is not"),
@@ -246,7 +268,7 @@ def test_a_comparison_that_would_be_wrong_is_refused(events, sql, cause):
     assert cause in str(refusal.value)
 
 
-@pytest.mark.parametrize("value", ["x.at", "x.seconds", f"datetime({T})", f"unixepoch({T})"])
+@pytest.mark.parametrize("value", ["x.at", "x.seconds", f"unixepoch({T})"])
 def test_the_advice_for_another_form_works(events, value):
     sql = "select type from events e, deploys x where e.at > {}"
     with pytest.raises(QueryError) as refusal:

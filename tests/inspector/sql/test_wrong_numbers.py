@@ -20,7 +20,9 @@ import inspect_db
 from cursus.formats.record import Record
 from inspect_db import models
 from inspect_db.cli.program import cli
+from inspect_db.db.database import read_connection
 from inspect_db.failure import Failure
+from inspect_db.sql.statement import prepare_statement
 
 ADDITIONS = """
 create table deploys (topic, payload);
@@ -208,12 +210,12 @@ def test_pandas_gets_the_note_on_an_unknown_name_only_without_rows():
     assert pandas(0, "select count(*) from topics where topic in ('pai', 'pay')") == Outcome("1")
 
 
-def test_a_join_on_payloads_gets_an_index_although_another_topic_has_cut_ones():
-    sql = """explain query plan select count(*) from records a join records b using (payload)
-        where a.topic = 'pay' and b.topic = '{}'"""
-    with inspect_db.open(database(100)) as opened:
-        plans = [str(opened.sql(sql.format(topic)).rows) for topic in ("pay", "docs")]
-    assert ["SUBQUERY" in plan for plan in plans] == [False, True]
+def test_a_join_on_payloads_can_get_an_index_although_another_topic_has_cut_ones():
+    sql = "select 1 from records a join records b using (payload, topic) where topic = :t"
+    with read_connection(str(database(100))) as connection:
+        for topic, is_unchanged in (("pay", True), ("docs", False)):
+            prepared = prepare_statement(connection, sql, {"t": topic}, entered_as_text=True)
+            assert (prepared.adapted.sql == sql) == is_unchanged
 
 
 def test_a_repeated_statement_warns_each_time():

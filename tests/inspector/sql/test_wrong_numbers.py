@@ -212,7 +212,7 @@ def test_pandas_gets_the_note_on_an_unknown_name_only_without_rows():
 
 def test_a_join_on_payloads_can_get_an_index_although_another_topic_has_cut_ones():
     sql = "select 1 from records a join records b using (payload, topic) where topic = :t"
-    with read_connection(str(database(100))) as connection:
+    with read_connection(str(database(1 << 20))) as connection:
         for topic, is_unchanged in (("pay", True), ("docs", False)):
             prepared = prepare_statement(connection, sql, {"t": topic}, entered_as_text=True)
             assert (prepared.adapted.sql == sql) == is_unchanged

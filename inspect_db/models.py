@@ -49,6 +49,7 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import checks, parameters, stored_payloads
 from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.operand_kinds import OperandKind
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.statement import PreparedStatement, prepare_statement
 from inspect_db.syntax.lexer import end_comments, tokens_of, words_of
@@ -307,9 +308,7 @@ def _is_time(value: object) -> bool:
     return isinstance(value, datetime) and to_builtin("", value) is not None  # pandas has NaT
 
 
-def _time_for_comparison(
-    value: datetime, operand_kinds: set[parameters.OperandKind]
-) -> datetime | str:
+def _time_for_comparison(value: datetime, operand_kinds: set[OperandKind]) -> datetime | str:
     """Return a time in the form that compares correctly with the other side of its conditions.
 
     SQLite compares times as text, so the spellings must match. ``operand_kinds`` says what the

@@ -27,6 +27,7 @@ class Item(NamedTuple):
 
     name: str
     span: range
+    has_alias: bool = False
 
 
 class Source(NamedTuple):
@@ -223,9 +224,9 @@ class Statement(Expressions):
         if self.words[last] == "*":
             return Item("*", span[-3:-2])
         if self.words[last - 1] == "as":
-            return Item(self.name(last), span[:-2])
+            return Item(self.name(last), span[:-2], has_alias=True)
         if self.operand(span.start).stop == last and len(span) > 1:  # an alias without ``as``
-            return Item(self.name(last), span[:-1])
+            return Item(self.name(last), span[:-1], has_alias=True)
         return Item(self.name(last) if self.column(span) else self.text(span).lower(), span)
 
     def _read_sources(self, clause: range) -> list[Source]:

@@ -360,7 +360,7 @@ class Forms:
         parts = []
         for select in self.statement.parts_of(query):
             columns = []
-            for name, span in select.items:
+            for name, span, _ in select.items:
                 if name == "*":
                     columns += self._all_columns(
                         select, self.statement.name(span[0]) if span else ""

@@ -42,14 +42,19 @@ def test_times_compare_rightly_or_are_refused(exports):
         f"appended_at between '{second}+00:00' and '{second}Z'",
         "appended_at >= '2020-09-14' and appended_at::timestamptz > '2021-01-01'",
         f"appended_at::timestamp >= '{second}+02:00' and date(appended_at) > '2021-01-01'",
+        f"exists (from (values ('{second}Z')) p (t) where appended_at >= t)",
+        f"exists (from (select appended_at, 1) x (t) where t = '{second}Z')",
     ]
     counts = ", ".join(f"count(*) filter ({it})" for it in conditions)
-    assert ask(exports, f"select {counts} {ORDERS}") == [[1] * 5]
+    assert ask(exports, f"select {counts} {ORDERS}") == [[1] * 7]
     with run_query(exports, f"select appended_at >= '{second}Z' from records") as result:
         assert result.columns == [f"(appended_at >= '{second}Z')"]
     for condition, cause in {
         "appended_at > '2020-09-13'": "the beginning or the end",
         "appended_at > strftime(now(), '%Y-%m-%d %H:%M')": "as timestamptz",
+        "appended_at ilike '2020-09-13 12:%'": "no time can match",
+        "appended_at::timestamp > timestamp '2020-09-13 12:00:00+02:00'": "write timestamptz",
+        "exists (from (select t: appended_at) where t > '2020-09-13 12:00')": "unknown in which",
         "appended_at > now()": "an explicit cast is required",
     }.items():
         with pytest.raises(Failure, match=cause):

@@ -44,7 +44,7 @@ def database(kind):
     if kind == "partial":
         inspect_db.build(help_.log_dir("small-healthy") / "orders", target)
     else:
-        inspect_db.build(help_.log_dir("written-by-0.2.0"), target, payload_bytes=100)
+        inspect_db.build(help_.log_dir("written-by-0.2.0"), target, payload_bytes=1 << 20)
     return target
 
 

@@ -19,7 +19,7 @@ def read_clock() -> datetime:
 def extend_history(source: str, last_write: int | None, archive: str) -> bytes:
     """Return the restores of ``source``, followed by this one.
 
-    ``last_write`` is the result of :func:`cursus.evidence.last_write.find_last_write` for it.
+    ``last_write`` is the time from :func:`cursus.evidence.last_write.find_last_write` for it.
     """
     now = read_clock()
     is_recovery = os.path.lexists(recovery_report.report_path(source))

@@ -6,7 +6,7 @@ without that file does the modification time count, and only if the copy has evi
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus.formats import timestamps
 from cursus.formats.recovery.restore_history import EARLIEST_TIME
@@ -19,8 +19,18 @@ from cursus.replay.plan import Plan
 _SLACK: Final = 5 * timestamps.SECOND
 
 
-def find_last_write(evidence: Evidence, plan: Plan) -> int | None:
-    """Return the time in nanoseconds since 0001-01-01, or ``None`` if nothing shows it."""
+class LastWrite(NamedTuple):
+    """``time`` is in nanoseconds since 0001-01-01, or ``None`` if nothing shows it.
+
+    ``has_original_times`` is false if copying seems to have made the files look newer.
+    """
+
+    time: int | None
+    has_original_times: bool
+
+
+def find_last_write(evidence: Evidence, plan: Plan) -> LastWrite:
+    """Read at most one checksum of each partition. A file that cannot be read has no time."""
     times = list(list_commit_times(plan))
     dated, undated = [], []
     for partition in plan.partitions.values():
@@ -42,7 +52,7 @@ def find_last_write(evidence: Evidence, plan: Plan) -> int | None:
         has_original_times = all(it.mtime_ns < it.ctime_ns - _SLACK for it in undated)
     if has_original_times:
         times += (timestamps.from_unix_ns(it.mtime_ns) for it in undated)
-    return max(times, default=None)
+    return LastWrite(max(times, default=None), has_original_times)
 
 
 def list_commit_times(plan: Plan) -> Iterator[int]:

@@ -183,7 +183,7 @@ class Comparison:
         if ours is None or theirs is None:
             return ours is not None
         # The list was already in the directory when the backup was made, so that restore is older.
-        made_at = self.backup.last_write or 0
+        made_at = self.backup.last_write.time or 0
         if self.has_original_file_times:
             made_at = max(made_at, timestamps.from_unix_ns(theirs.mtime_ns))
         if timestamps.from_unix_ns(ours.ctime_ns) < made_at:

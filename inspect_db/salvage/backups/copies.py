@@ -13,7 +13,7 @@ from functools import cached_property
 
 from cursus import layout
 from cursus.console.suggestions import suggest_name
-from cursus.evidence.last_write import find_last_write
+from cursus.evidence.last_write import LastWrite, find_last_write
 from cursus.evidence.misplaced import read_topic_name
 from cursus.formats import timestamps
 from cursus.replay import startup
@@ -72,23 +72,28 @@ class Backup:
         return max((item.mtime_ns for item in data), default=0)
 
     @cached_property
-    def last_write(self) -> int | None:
-        """The time of the last record or commit, in nanoseconds since 0001-01-01."""
+    def last_write(self) -> LastWrite:
+        """The last record or commit."""
         return find_last_write(self.evidence, self.plan)
 
     @property
     def recency(self) -> tuple[int, int]:
-        """A key that sorts backups from the oldest. File times decide only a tie."""
-        return self.last_write or 0, self.changed_ns
+        """A key that sorts backups from the oldest.
+
+        Original file times count too, because a deletion or a truncation can have removed the
+        last record. Other file times decide only a tie.
+        """
+        time, has_original_times = self.last_write
+        changed_at = timestamps.from_unix_ns(self.changed_ns) if has_original_times else 0
+        return max(time or 0, changed_at), self.changed_ns
 
     @property
     def date(self) -> str:
         """The day of the last record or commit in UTC, such as ``2026-12-20``."""
-        return (
-            timestamps.format_rfc3339(self.last_write)[:10]
-            if self.last_write and timestamps.is_writable(self.last_write)
-            else "undated"
-        )
+        time = self.last_write.time
+        if time and timestamps.is_writable(time):
+            return timestamps.format_rfc3339(time)[:10]
+        return "undated"
 
     @property
     def label(self) -> str:

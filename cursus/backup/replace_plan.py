@@ -25,7 +25,7 @@ import msgspec
 from cursus import layout
 from cursus.backup import retention_forecast, trees
 from cursus.backup.replace import Replacement
-from cursus.backup.reused_offsets import Share, find_replaced_records
+from cursus.backup.reused_offsets import Share, find_replaced_records, find_shortened_topics
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
@@ -336,6 +336,7 @@ def _describe_record_counts(
     after: Counter[str],
     stray_copies: dict[str, int],
     replaced: dict[str, Share],
+    shortened: set[str],
 ) -> Iterator[str]:
     """Yield the totals, and the topics that lose records, with the largest loss first."""
     totals = f"Readable records: {before.total():,} now, {after.total():,} afterwards."
@@ -351,6 +352,8 @@ def _describe_record_counts(
             outcome, lost = f"{outcome}, but other records replace all {count:,}", count
         elif replaced.get(name) == "some":
             outcome = f"{outcome}, but other records replace the newest"
+        elif not lost and name in shortened:
+            outcome = f"{outcome}, but without the newest"
         elif not lost:
             continue
         rows.append((f"{name}: {count:,} now, {outcome}", lost))
@@ -364,7 +367,9 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     """Yield the records, topics, policies and groups that differ after the replacement."""
     before, stray_copies = _count_old_records(old, new)
     replaced = find_replaced_records(old, new) if new else {}
-    yield from _describe_record_counts(before, _count_records(new), stray_copies, replaced)
+    shortened = find_shortened_topics(old, new) if new else set()
+    after = _count_records(new)
+    yield from _describe_record_counts(before, after, stray_copies, replaced, shortened)
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
     # An older release knows some groups only from their commits.

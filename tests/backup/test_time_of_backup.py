@@ -10,7 +10,7 @@ import pytest
 from support.archives import unpack_tar
 from support.database_help import rows
 from support.replaced_directories import replace
-from support.replaced_logs import Story, write_story
+from support.replaced_logs import Story, recover, write_expiring, write_story
 from support.stored_databases import STORED
 from support.timed_stores import START, TimedStore
 
@@ -106,6 +106,47 @@ def test_the_verdict_dates_and_sorts_backups_by_their_content(tmp_path):
             backup = Backup(name, evidence, plan(evidence))
             found.append((backup.recency, backup.label))
     assert [label for _, label in sorted(found)] == ["old (2026-09-08)", "new (2026-09-09)"]
+
+
+def test_a_backup_is_newer_although_the_topic_of_the_last_record_is_deleted(tmp_path):
+    store = TimedStore(tmp_path / "new")
+    with store.running():
+        store.write(0)
+        store.write(100, topic="personal")
+    set_file_times(store.log_dir, {".": START, "*": START, "personal": START + 100})
+    shutil.copytree(store.log_dir, tmp_path / "old")
+    with store.running() as storage:
+        storage.delete_topic("personal")
+    set_file_times(store.log_dir, {".": START + 200, "*": START})
+    recency = {}
+    for name in ("old", "new"):
+        with LogDirectory.at(str(tmp_path / name)) as evidence:
+            recency[name] = Backup(name, evidence, plan(evidence)).recency
+    assert sorted(recency, key=recency.get) == ["old", "new"]
+
+
+def preview(log_dir, source):
+    words = f"--log-dir={log_dir}", f"--with={source}", f"--archive={log_dir}-old"
+    return [line.strip() for line in replace(*words)[1].splitlines() if "afterwards" in line]
+
+
+def test_the_preview_shows_a_loss_that_expired_records_outnumber(tmp_path):
+    assert preview(*write_expiring(tmp_path))[1:] == [
+        "orders: 30 now, 35 afterwards, but without the newest"
+    ]
+
+
+@pytest.mark.slow
+def test_the_preview_shows_no_loss_if_a_recovery_has_renumbered_the_records(tmp_path):
+    log_dir, _ = write_expiring(tmp_path)
+    assert preview(log_dir, recover(log_dir)) == ["Readable records: 30 now, 30 afterwards."]
+
+
+def test_the_preview_takes_a_lost_marker_for_no_truncation(tmp_path):
+    log_dir, _ = write_story(tmp_path, Story("truncate"))
+    backup = shutil.copytree(log_dir, tmp_path / "later")
+    (log_dir / "orders" / layout.LIFECYCLE_EPOCH).unlink()
+    assert preview(log_dir, backup) == ["Readable records: 40 now, 40 afterwards."]
 
 
 @pytest.mark.parametrize(

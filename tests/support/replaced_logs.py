@@ -4,6 +4,7 @@ import shutil
 from dataclasses import dataclass
 
 from cursus.formats.record import Record
+from inspect_db.cli.program import run
 from support.timed_stores import TimedStore
 
 
@@ -56,3 +57,29 @@ def write_story(folder, story):
         send(storage, b"old" if story.same_payloads else b"new", story.count)
         commit(storage, story.partitions)
     return store.log_dir, backup
+
+
+def write_expiring(folder):
+    """Return a log directory with the offsets 10 to 39, and its backup with 0 to 34.
+
+    Each record has its own second.
+    """
+    store, backup = TimedStore(folder / "logs"), folder / "backup"
+    for seconds in (range(10), range(10, 35), range(35, 40)):
+        if seconds.start == 35:
+            shutil.copytree(store.log_dir, backup)
+        with store.running() as storage:
+            for second in seconds:
+                store.write(second)
+            if not seconds.start:
+                storage.partitions["orders", 0].roll()
+    for path in store.log_dir.glob(f"orders/partition_0_segment_{0:020}.*"):
+        path.unlink()
+    return store.log_dir, backup
+
+
+def recover(log_dir):
+    """Return a recovered directory, in which the records have offsets from 0."""
+    recovered = log_dir.with_name("recovered")
+    assert run(["recover", str(log_dir), "-o", str(recovered), "--allow-missing"]) == 0
+    return recovered

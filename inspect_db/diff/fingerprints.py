@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED
 
 #: What shows that the records at one offset are two records, and not two versions of one:
-#: ``always``, another ``time``, or another time or ``content`` of records that are both intact.
+#: ``always``, or for intact records, another time or ``content``. Where a recovery may have moved
+#: records, only a ``time`` after the last one of the other side shows it.
 Reuse = Literal["always", "time", "content"]
 #: ``partial`` is set if the fingerprint does not cover the whole record. ``state`` is that of its
 #: checksum, and ``second`` the Unix time of its append, or 0.
@@ -45,6 +46,8 @@ class Fingerprints:
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self.chunks: list[_Chunk] = []
+        #: The latest Unix time of a record, or 0.
+        self.last_second = 0
 
     def add(
         self,
@@ -60,6 +63,7 @@ class Fingerprints:
         chunk["offset"] = np.asarray(offsets, np.uint64)
         chunk["fingerprint"], chunk["partial"] = fingerprints, partial
         chunk["marker"], chunk["state"], chunk["second"] = marker, state, second
+        self.last_second = max(self.last_second, int(chunk["second"].max()))
         low, high = int(chunk["offset"].min()), int(chunk["offset"].max())
         self.chunks.append(_Chunk(low, high, len(chunk), self._file.tell()))
         self._file.write(chunk.tobytes())
@@ -151,7 +155,7 @@ def compare(
                 it[(it["offset"] < np.uint64(low)) | (it["offset"] > np.uint64(high))]
                 for it in (a, b)
             )
-        reused = _find_reused_offsets(a, b, reuse)
+        reused = _find_reused_offsets(a, b, reuse, min(first.last_second, second.last_second))
         if len(reused) and outcome.first_reused is None:
             outcome.first_reused = int(reused[0])
         offset_in_b, record_in_b = _match_records(a, _omit(b, reused))
@@ -167,8 +171,13 @@ def compare(
     return outcome
 
 
-def _find_reused_offsets(a: NDArray[Any], b: NDArray[Any], reuse: Reuse) -> NDArray[np.uint64]:
-    """Return the offsets that each side has given to another record, in ascending order."""
+def _find_reused_offsets(
+    a: NDArray[Any], b: NDArray[Any], reuse: Reuse, earlier_end: int
+) -> NDArray[np.uint64]:
+    """Return the offsets that each side has given to another record, in ascending order.
+
+    ``earlier_end`` is the last second of the side that ends first.
+    """
     if reuse == "always":
         return np.intersect1d(a["offset"], b["offset"])
     if not len(a) or not len(b):
@@ -180,6 +189,8 @@ def _find_reused_offsets(a: NDArray[Any], b: NDArray[Any], reuse: Reuse) -> NDAr
     differs = (ours != theirs) & (ours != 0) & (theirs != 0)
     if reuse == "content":
         differs |= a["fingerprint"] != b["fingerprint"][rows]
+    else:
+        differs &= np.maximum(ours, theirs) > earlier_end
     are_intact = (a["state"] == INTACT) & (b["state"][rows] == INTACT)
     return np.unique(a["offset"][differs & are_intact & (offsets[rows] == a["offset"])])
 

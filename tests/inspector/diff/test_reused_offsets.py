@@ -3,8 +3,9 @@
 import json
 
 import pytest
-from support.replaced_logs import Story, write_story
+from support.replaced_logs import Story, recover, write_expiring, write_story
 from support.sent_evidence import run_inspector
+from support.timed_stores import TimedStore
 
 import inspect_db
 from inspect_db.diff import compare
@@ -92,3 +93,18 @@ def test_other_times_alone_are_a_difference_but_missing_times_are_none(tmp_path)
     for path in (backup / "orders").glob("*.crc"):
         path.write_bytes(bytes(24))
     assert not compare(a, b, AS_OF).changes
+
+
+@pytest.mark.slow
+def test_a_recovery_reuses_only_the_offsets_of_later_records(tmp_path):
+    """It has moved the records 10 to 39 to the offsets 0 to 29. Two new ones follow."""
+    log_dir, _ = write_expiring(tmp_path)
+    store = TimedStore(recover(log_dir))
+    with store.running():
+        store.write(100, count=2)
+    changes = compare(str(log_dir), str(store.log_dir), AS_OF).changes
+    assert [it.message for it in changes if it.message.startswith("orders/0 ")] == [
+        "orders/0 loses 10 records: offsets 30 to 39",
+        "orders/0 gains 12 records: offsets 0 to 9, 30 to 31",
+        "orders/0 gets other content in 20 records: offsets 10 to 29",
+    ]

@@ -10,6 +10,7 @@ from importlib.resources import files
 from random import Random
 
 import pytest
+from support.browse_help import Site
 from support.stored_databases import (
     OLDER,
     content,
@@ -208,6 +209,28 @@ def test_a_group_with_a_lost_partition_has_no_lag_of_zero(unread, lag, world):
         assert any(warning in note for note in database.query("unread").notes)
         assert any(warning in note for note in database.sql("select * from consumer_lag").notes)
         assert not any(warning in note for note in database.query("unread", group="wide").notes)
+
+
+@pytest.mark.parametrize(
+    ("committed", "skipped", "outside"), [(3, [], 0), (4, [], 0), (7, [(4, 6)], 1)]
+)
+def test_a_group_after_damage_is_not_beyond_the_end(committed, skipped, outside, world):
+    """The second of four records is zeroed."""
+    world.create("orders")
+    world.send("orders", 0, 4)
+    world.register("billing", "orders")
+    world.storage.commit_offsets("billing", "orders", {0: committed})
+    ((_, path),) = world.segments("orders", 0)
+    log_dir, data = world.close(), path.read_bytes()
+    size = len(data) // 4
+    path.write_bytes(data[:size] + bytes(size) + data[2 * size :])
+    with build(log_dir) as database:
+        never = pick(database.query("never_received"), "reason first_offset last_offset")
+        assert [row[1:] for row in never if row[0] == "beyond_end"] == skipped
+        assert database.sql("select outside from _group_totals").rows == [(outside,)]
+    site = Site({"a": log_dir.with_name("a.db")})
+    for path in ("group/billing", "topic/orders/0"):
+        assert ("beyond the log end" in site.page(f"/-/cursus/a/{path}")) == bool(outside)
 
 
 # -- offsets at a time -----------------------------------------------------------------------------

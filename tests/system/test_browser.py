@@ -6,7 +6,6 @@ and are skipped. The server is a process of ``inspect-db serve``.
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -18,17 +17,12 @@ import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 from support import database_help as help_
 from support.browse_help import SERVE, SERVE_WITH_TOKEN
+from support.chromium import launch_chromium, needs_chromium
 from support.served import printed_address
 
 from inspect_db.sql.catalogue import named_queries
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
-#: Without these it looks for hosts of its maker at every start.
-FLAGS = [
-    *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
-    *("--disable-background-networking", "--disable-component-update"),
-]
+pytestmark = needs_chromium
 REFUSED = "offset-goes-backwards"
 SIZES = {"wide": (1280, 900), "narrow": (360, 740)}
 MAX_TABS = 150
@@ -63,7 +57,7 @@ def refused() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        browser = launch_chromium(playwright)
         yield browser
         browser.close()
 

@@ -1,7 +1,6 @@
 """The comparison with a backup in a real browser, also if it takes longer than a request waits."""
 
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -9,19 +8,12 @@ import sys
 import pytest
 from playwright.sync_api import expect, sync_playwright
 from support.browse_help import SERVE
+from support.chromium import launch_chromium, needs_chromium
 from support.replaced_logs import Story, write_story
 
 import inspect_db
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed"),
-]
-FLAGS = [
-    *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
-    *("--disable-background-networking", "--disable-component-update"),
-]
+pytestmark = [pytest.mark.slow, needs_chromium]
 #: ``inspect-db``, whose comparison does not begin before a line arrives on its standard input.
 HELD_BACK = """
 import sys
@@ -53,7 +45,7 @@ def test_a_long_comparison_after_a_truncation_arrives_at_the_right_numbers(tmp_p
     ):
         try:
             address = re.search(r"http://127\.0\.0\.1:\d+/-/cursus", server.stderr.readline())[0]
-            browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+            browser = launch_chromium(playwright)
             page = browser.new_page(java_script_enabled=False)
             page.goto(f"{address}/logs/")
             page.get_by_role("link", name="What changed since the backup?").first.click()

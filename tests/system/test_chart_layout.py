@@ -1,19 +1,17 @@
 """The charts in a real browser: captions are short, and nothing crosses a label."""
 
 import re
-import shutil
 
 import pytest
 from playwright.sync_api import sync_playwright
 from support import database_help
 from support.browse_help import Site
+from support.chromium import launch_chromium, needs_chromium
 from support.restored_stores import HourlyStore
 
 import inspect_db
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
+pytestmark = needs_chromium
 LONG = "warehouse-management-export"
 PATHS = (
     *("a/topic/orders", "a/topic/orders?since=2026-09-11T20:00:00Z&until=2026-09-11T20:00:59Z"),
@@ -82,7 +80,7 @@ def test_captions_are_short_and_nothing_crosses_a_label(tmp_path):
     styles = "".join(map(site.page, re.findall('"stylesheet" href="([^"]*)"', pages[PATHS[0]])))
     faults = []
     with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+        page = launch_chromium(playwright).new_page()
         for path, text in pages.items():
             page.set_content(f"{re.sub('<link[^>]*>', '', text)}<style>{styles}</style>")
             words = [it for it in page.inner_text("figcaption").split() if it != "/"]

@@ -1,19 +1,17 @@
 """After a mistake, a real browser still shows the form with all its values, and the cause."""
 
-import shutil
 from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import sync_playwright
 from support.browse_help import SERVE
+from support.chromium import launch_chromium, needs_chromium
 from support.served import environment_of, printed_address
 from support.timed_stores import TimedStore
 
 from cursus.formats.record import Record
 
-CHROMIUM = shutil.which("chromium")
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
+pytestmark = needs_chromium
 
 NOON = {"since": 'noon "<b>\\n', "until": "2026-09-08 09:00"}
 BACKWARDS = {"since": "2026-09-09", "until": "2026-09-08"}
@@ -64,7 +62,7 @@ def home(request, log_dir):
 def page(log_dir):
     """The log directory comes first, because it cannot be written once Playwright has a loop."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        browser = launch_chromium(playwright)
         yield browser.new_page(viewport={"width": 1280, "height": 500})
         browser.close()
 

@@ -3,7 +3,6 @@
 import csv
 import json
 import re
-import shutil
 import signal
 import sqlite3
 import subprocess
@@ -15,6 +14,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import sync_playwright
 from support.browse_help import SERVE
+from support.chromium import launch_chromium, needs_chromium
 from support.restored_stores import HourlyStore
 from support.timed_stores import TimedStore
 
@@ -22,12 +22,7 @@ import inspect_db
 from cursus.formats.record import Record
 from inspect_db.pages.topic_records.record_statement import RecordFilter
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed"),
-]
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
+pytestmark = [pytest.mark.slow, needs_chromium]
 AMOUNTS = [
     *("1.000000000000000001", "1.000000000000000002", "1000000000000000002e-18", "1", "1.10"),
     *('"1.10"', "9007199254740992", "9007199254740993", "9007199254740993.0"),
@@ -123,7 +118,7 @@ def visit(folder):
             name: re.search(r"http://127\.0\.0\.1:\d+/-/cursus", server.stderr.readline())[0]
             for name, server in servers.items()
         }
-        page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+        page = launch_chromium(playwright).new_page()
 
         def open_page(path, **query):
             home = homes[path.partition("/")[0]]
@@ -191,6 +186,7 @@ def test_the_records_after_damage_count_as_lag(visit):
     ]
     page = visit("zeroed/group/billing")
     assert "Lag 4" in read(page, ".figures > div")
+    assert read(page, "tbody .badge")[0] == "after damage"
     assert "beyond the log end" not in read(page)[0]
 
 

@@ -1,23 +1,21 @@
 """The page of a named query in a real browser: "Edit SQL", and the way to the next rows."""
 
 import re
-import shutil
 
 import pytest
 from playwright.sync_api import sync_playwright
 from support.browse_help import SERVE
+from support.chromium import launch_chromium, needs_chromium
 from support.served import environment_of, free_port, running
 from support.timed_stores import TimedStore
 
 import inspect_db
 from cursus.formats.record import Record
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = [
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed"),
+    needs_chromium,
     pytest.mark.slow,
 ]
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +39,7 @@ def test_edit_sql_has_the_same_rows_and_the_next_rows_follow(folder, release):
         running(command, port, folder / "log", environment_of(release)) as address,
         sync_playwright() as playwright,
     ):
-        page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+        page = launch_chromium(playwright).new_page()
 
         def click(selector):
             with page.expect_navigation():

@@ -2,19 +2,17 @@
 
 import json
 import re
-import shutil
 
 import pytest
 from playwright.sync_api import sync_playwright
 from support.browse_help import Site
+from support.chromium import launch_chromium, needs_chromium
 from support.timed_stores import TimedStore
 
 import inspect_db
 from cursus.formats.record import Record
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
+pytestmark = needs_chromium
 
 
 def write_rides(log_dir, count=600):
@@ -42,7 +40,7 @@ def test_the_first_record_is_on_the_first_screen(tmp_path):
     )
     styles = "".join(map(site.page, re.findall('"stylesheet" href="([^"]*)"', plain)))
     with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+        page = launch_chromium(playwright).new_page()
         for width, bottom in ((1280, 400), (390, 664)):
             page.set_viewport_size({"width": width, "height": 664})
             page.set_content(f"{plain}<style>{styles}</style>")

@@ -1,21 +1,19 @@
 """A record's page in a real browser: it warns of changes and restores, and hides no bytes."""
 
 import re
-import shutil
 import signal
 import subprocess
 
 import pytest
 from playwright.sync_api import sync_playwright
 from support.browse_help import SERVE
+from support.chromium import launch_chromium, needs_chromium
 from support.troubled_store import build_troubled_store
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = [
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed"),
+    needs_chromium,
     pytest.mark.slow,
 ]
-FLAGS = ["--no-sandbox", "--disable-background-networking", "--disable-component-update"]
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +25,7 @@ def visit():
         try:
             (base,) = re.findall(r"http://127\.0\.0\.1:\d+/-/cursus", server.stderr.readline())
             with sync_playwright() as playwright:
-                page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+                page = launch_chromium(playwright).new_page()
 
                 def open_page(path):
                     assert page.goto(f"{base}/a/{path}").ok

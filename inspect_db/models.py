@@ -32,7 +32,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, override
 
 import apsw
 import sqlalchemy as sa
@@ -168,12 +168,31 @@ with empty_database() as _empty:
     metadata, tables = _reflect_tables(_empty)
 
 
+class _Cursor(sqlite3.Cursor):
+    """A cursor whose columns have the names that the statement had before it was rewritten."""
+
+    adapted: parameters.AdaptedStatement | None = None
+
+    @property
+    @override
+    def description(self) -> Any:
+        columns = super().description
+        if not (columns and self.adapted):
+            return columns
+        names = self.adapted.restore_column_names(name for name, *_ in columns)
+        return tuple((name, *rest) for name, (_, *rest) in zip(names, columns, strict=True))
+
+
 class _Connection(sqlite3.Connection):
     """A connection whose notes are remembered, because a program may repeat a statement often."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._identity = object()
+
+    @override
+    def cursor(self, factory: Any = _Cursor) -> Any:
+        return super().cursor(factory)
 
     @property
     def file_signature(self) -> tuple[object, int]:
@@ -263,6 +282,7 @@ def _prepare_statement(
     # value in its stored form. These values come from a program, and not from a form or a shell.
     prepared = prepare_statement(cursor.connection, named_sql, values, entered_as_text=False)
     connection.info[_PREPARED] = prepared
+    cursor.adapted = prepared.adapted
     if prepared.adapted.sql != named_sql or isinstance(bound, Mapping):
         return prepared.adapted.sql, prepared.values
     return sql, tuple(prepared.values.values())

@@ -121,6 +121,15 @@ def test_a_datetime_is_one_instant_and_needs_a_zone_in_queries_and_tables():
                 database.query(name, **{key: second.replace(tzinfo=None)})
 
 
+def test_pandas_gets_the_names_of_the_columns_as_they_were_written(shop):
+    names = ["sum(appended_at >= '2026-09-15T23:59:00Z')", "(select count(payload) from records)"]
+    engine = models.engine(shop)
+    with warnings.catch_warnings(action="ignore"):
+        frame = pd.read_sql(f"select {', '.join(names)} from records", engine)
+    engine.dispose()
+    assert list(frame.columns) == names
+
+
 def test_a_time_without_a_zone_is_refused_by_the_models_too(shop):
     with pytest.raises((Failure, sa.exc.StatementError), match="needs a time like"):
         by_models(shop, sa.select(EVENTS).where(EVENTS.c.at < datetime(2026, 9, 7)))

@@ -75,6 +75,22 @@ def test_a_payload_is_whole_or_the_statement_fails(exports):
     )
 
 
+def test_a_search_for_what_a_cast_would_escape_is_refused(exports):
+    count = f"select count(*) {ORDERS} and "
+    for condition, column in {
+        """payload::varchar like '%"zz"%'""": "payload",
+        "contains(lower(cast(records.payload as text)), 'zoë')": "records.payload",
+        "key::text = 'O''Brien'": "key",
+    }.items():
+        with pytest.raises(Failure, match=rf"Write decode\({column}, 'replace'"):
+            ask(exports, count + condition)
+    for condition in (
+        "payload::varchar like '%zz' and topic <> 'ë'",
+        "decode(payload, 'replace') like '%zz' or decode(key, 'replace') = 'ë'",
+    ):
+        assert ask(exports, f"{count}({condition})") == [[1]]
+
+
 def test_an_older_export_has_digests_as_text_and_no_silent_payloads(tmp_path):
     unpack_tar(Path(__file__).parents[2] / "stored/0.19.0/exports.tar.xz", tmp_path)
     folder = str(tmp_path / "exports")

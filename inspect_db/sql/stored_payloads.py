@@ -11,21 +11,32 @@ replaces each table of ours that has such a column::
 evaluates it only for the rows and columns that the statement uses. So nothing here needs to know
 which topics a statement selects, or whether ``payload`` is an alias or a column of the user.
 
-A view of the user is replaced by its own text, so that the same happens inside it. ``select *``
-does not name the column, and shows what the database has.
+``select *`` does not name the column, and shows what the database has.
+
+A view of the user is replaced by its own text if that needs this change, or those of
+:mod:`inspect_db.sql.times` or :mod:`inspect_db.sql.binary_values`.
 """
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, hidden_tables, quote_name, schema_objects
 from inspect_db.sql import functions
-from inspect_db.sql.catalogue import NamedQuery, Table
+from inspect_db.sql.binary_values import compare_as_text
+from inspect_db.sql.catalogue import NamedQuery, QueryError, Table
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.scope import read_statement_scope
-from inspect_db.sql.user_tables import find_our_view, is_foreign, list_schemas, read_columns
+from inspect_db.sql.times.comparisons import convert_times
+from inspect_db.sql.user_tables import (
+    find_our_view,
+    is_foreign,
+    list_schemas,
+    read_columns,
+    read_written_columns,
+)
 from inspect_db.syntax.lexer import has_star, omit_column_lists, words_of
 from inspect_db.syntax.structure import Source, Statement, read_statement, sources_of
 
@@ -117,13 +128,12 @@ def _apply(sql: str, changes: _Changes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Rewriter:
-    """Rewrites a statement, or the text of the last of ``open_views``, which ``home`` stores."""
+    """Rewrites a statement, or the text of the last of ``open_views``."""
 
     connection: SqlConnection
     values: Mapping[str, object]
     reads_files: bool
     may_read_build: bool
-    home: str | None = None
     open_views: tuple[str, ...] = ()
 
     def names_payload(self, sql: str, skipped: int = 0) -> bool:
@@ -132,13 +142,11 @@ class _Rewriter:
             return False
         statement, column_lists, own_tables = read_statement(sql), [], set()
         for source in _list_stored_sources(statement):
-            schema = source.schema or self.home
             if source.table in schema_objects():
                 continue
-            if find_our_view(self.connection, schema, source.table):
-                column_lists.append(
-                    [*read_columns(self.connection, schema or "main", source.table)]
-                )
+            if find_our_view(self.connection, source.schema, source.table):
+                schema = source.schema or "main"
+                column_lists.append([*read_columns(self.connection, schema, source.table)])
             else:
                 own_tables.add(source)
         for index, word in enumerate(words):
@@ -151,7 +159,6 @@ class _Rewriter:
         """The changes to ``sql``. There are none if no table in it needs whole payloads."""
         statement = read_statement(sql)
         changes: _Changes = {}
-        qualified: _Changes = {}
         for source in _list_stored_sources(statement):
             place = statement.locate(source.span)
             if subquery := self._write_subquery(sql, source, is_named):
@@ -165,15 +172,11 @@ class _Rewriter:
                 changes[place] = subquery
                 if source.index_hint:  # which a subquery cannot have
                     changes[statement.locate(source.index_hint)] = f"/*h{source.span.start}*/"
-            elif self.home and not source.schema:
-                # Outside its view, the name can mean another table.
-                qualified[place] = f"{quote_name(self.home)}.{sql[place]}"
-        return changes and changes | qualified
+        return changes
 
     def _write_subquery(self, sql: str, source: Source, is_named: bool) -> str | None:
-        schema = source.schema or self.home
         if source.table in _READ_FROM_FILES:
-            schema = schema or "main"
+            schema = source.schema or "main"
             if not (is_named and self._is_ours(schema)):
                 return None
             if self.may_read_build and self._has_whole_payloads(sql, schema, source.table):
@@ -182,8 +185,8 @@ class _Rewriter:
             return _select_whole_payloads(schema, source.table, reads_files=reads_files)
         if source.table in schema_objects() or source.table in hidden_tables():
             return None
-        view = find_our_view(self.connection, schema, source.table)
-        return view and self._inline_view(*view, is_named)
+        view = find_our_view(self.connection, source.schema, source.table)
+        return view and self._inline_view(source.table, *view, is_named)
 
     def _has_whole_payloads(self, sql: str, schema: str, table: str) -> bool:
         """Is it cheap to see that no payload is cut in the topics that ``sql`` reads?
@@ -208,20 +211,30 @@ class _Rewriter:
             and not is_foreign(self.connection, schema)
         )
 
-    def _inline_view(self, schema: str, definition: str, is_named: bool) -> str | None:
+    def _inline_view(self, name: str, schema: str, definition: str, is_named: bool) -> str | None:
         if definition in self.open_views:  # SQLite reports the circle
             return None
         view = read_statement(definition)
-        columns, query = view.read_view()
-        select = view.text(query)
-        inner = replace(self, home=schema, open_views=(*self.open_views, definition))
-        changes = inner.list_changes(select, is_named or inner.names_payload(select))
-        if not changes:
+        select = written = _qualify(view.text(view.read_view()[1]), schema)
+        with suppress(QueryError):  # the view must stay readable, and gets a note
+            select = convert_times(self.connection, select, {}).sql
+        select = compare_as_text(AdaptedStatement(select, {})).sql
+        inner = replace(self, open_views=(*self.open_views, definition))
+        select = _apply(select, inner.list_changes(select, is_named or inner.names_payload(select)))
+        # SQLite would name a column without an alias after its new expression.
+        if select == written or not (
+            columns := read_written_columns(self.connection, schema, name)
+        ):
             return None
-        select = _apply(select, changes)
-        if columns:
-            return f"(with _view {view.text(columns)} as ({select}) select * from _view)"
-        return f"({select})"
+        names = ", ".join(map(quote_name, columns))
+        return f"(with _view ({names}) as ({select}) select * from _view)"
+
+
+def _qualify(sql: str, schema: str) -> str:
+    """Add the schema of a view to its tables, because outside it a name can mean another one."""
+    statement = read_statement(sql)
+    places = (statement.locate(it.span) for it in _list_stored_sources(statement) if not it.schema)
+    return _apply(sql, {place: f"{quote_name(schema)}.{sql[place]}" for place in places})
 
 
 def _list_stored_sources(statement: Statement) -> Iterator[Source]:

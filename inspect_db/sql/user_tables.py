@@ -48,20 +48,24 @@ def is_foreign(connection: SqlConnection, schema: str) -> bool:
 
 
 def read_columns(connection: SqlConnection, schema: str, table: str) -> dict[str, str]:
+    """Like :func:`read_written_columns`, with the names in lower case."""
+    columns = read_written_columns(connection, schema, table)
+    return {name.lower(): declared for name, declared in columns.items()}
+
+
+def read_written_columns(connection: SqlConnection, schema: str, table: str) -> dict[str, str]:
     """The declared type of each column. Like SQL, this looks in attached files after ``main``."""
     prefix = "" if schema == "main" else f"{quote_name(schema)}."
     with suppress(Exception):  # of apsw or sqlite3; the statement itself reports it
         rows = connection.execute(f"pragma {prefix}table_xinfo({quote_name(table)})").fetchall()
-        return {row[1].lower(): row[2] for row in rows}
+        return {row[1]: row[2] for row in rows}
     return {}
 
 
-def find_our_view(
-    connection: SqlConnection, schema: str | None, name: str
-) -> tuple[str, str] | None:
+def find_our_view(connection: SqlConnection, schema: str, name: str) -> tuple[str, str] | None:
     """The schema and definition of the view with this name, if it is in one of our databases."""
     for owner in list_schemas(connection):
-        if schema is None or schema.lower() == owner.lower():
+        if schema.lower() in {"", owner.lower()}:
             for kind, sql in connection.execute(
                 f"select type, sql from {quote_name(owner)}.sqlite_schema "
                 "where type in ('table', 'view') and name = ? collate nocase",

@@ -35,6 +35,7 @@ from inspect_db.sql.times.forms import (
     may_be_time,
     shape_of,
 )
+from inspect_db.sql.user_tables import is_foreign
 from inspect_db.syntax.expressions import EQUAL, MIRRORED, ORDER, PATTERNS, UNEQUAL, Comparison
 from inspect_db.syntax.lexer import words_of
 from inspect_db.syntax.structure import read_statement, sources_of
@@ -130,14 +131,18 @@ def _may_have_times(sql: str, values: Mapping[str, object]) -> bool:
 
 
 def _notes_on_views(forms: Forms) -> Iterator[str]:
-    """Yield a note for each view of the user that compares wrongly. It must still be readable."""
+    """Yield a note for each view of the user that compares wrongly. It must still be readable.
+
+    :mod:`inspect_db.sql.stored_payloads` converts the views in our databases, but no others.
+    """
     forms.read_sources()
     checked: set[tuple[str, str]] = set()
     while unchecked := sorted(forms.views.keys() - checked):
         checked.add(key := unchecked[0])
         forms.views[key].read_sources()
         try:
-            _Converter(forms.views[key], may_change=False).run()
+            is_ours = forms.connection is not None and not is_foreign(forms.connection, key[0])
+            _Converter(forms.views[key], may_change=is_ours).run()
         except QueryError as error:
             yield f"your view {key[1]} can have wrong rows until you define it again: {error}"
 

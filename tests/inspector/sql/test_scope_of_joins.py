@@ -91,6 +91,7 @@ def make_join(rng, column, tables):
             *(f"{column} = 'x'", "a.revision = b.revision", "b.revision is null"),
             *("({} = {} or {} = {})", "{} in ({}, 'z')", "{} not in ('x', {})", "{} like 'X%'"),
             *("not ({} = {} and {} = {})", "{} between {} and {}", "{} is {}"),
+            *("{} not between {} and {}", "{} not like 'X%'", "({}) = {}", "{} = {} < 1"),
             *(
                 f"{test} (select s.{column} from {rng.choice(tables)} s where s.{column} = {{}})"
                 for test in ("exists", "not exists", "{} in", "{} not in")
@@ -103,7 +104,9 @@ def make_join(rng, column, tables):
 
     sql = f"select * from {rng.choice(tables)} as a"
     for count, alias in enumerate(aliases[1:], 2):
-        join = rng.choice((",", "join", "cross join", *["left join"] * 3, "full join"))
+        join = rng.choice(
+            (",", "join", "cross join", *["left join"] * 3, "full join", "right join")
+        )
         on = f"on {make_conditions(aliases[:count])}"
         constraint = rng.choice((on, on, on, f"using ({column})", "using (revision)", ""))
         sql += f" {join} {rng.choice(tables)} {alias} {constraint}"

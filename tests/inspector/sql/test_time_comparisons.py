@@ -40,7 +40,7 @@ def connect(rows):
         create index by_time on events (at);
         create view mine (id, t) as select type, e.at from events e;
         create view days as select type, date(at) as day, datetime(at) sqlite_time from events;
-        create view late as select type from events where at >= {T};
+        create view late as select type from events where at > '2027-01-05';
         attach ':memory:' as d;
         create table d.deploys (at text, seconds integer, zoned text, exact text);
         insert into d.deploys values
@@ -292,10 +292,10 @@ def test_columns_keep_their_names_and_indexes_are_used(events):
         assert "SEARCH events USING INDEX by_time (at>?" in str(plan), condition
 
 
-def test_a_view_that_compares_wrongly_stays_readable_and_says_so(events):
+def test_a_view_with_an_ambiguous_time_stays_readable_and_says_so(events):
     _, rows, notes = run(events, "select * from late")
-    assert rows == [("e",), ("f",)]
-    assert ["your view late" in note and TIMES["c"] in note for note in notes] == [True]
+    assert sorted(rows) == [(type_,) for type_ in "bcdef"]
+    assert ["your view late" in note and "for its end" in note for note in notes] == [True]
 
 
 def test_a_broken_statement_is_left_to_sqlite(events):

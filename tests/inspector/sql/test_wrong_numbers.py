@@ -31,6 +31,9 @@ create view everything as select * from committed_records;
 create view amounts (topic, cents) as select topic, payload ->> 'cents' from everything -- why
 ;
 create view paid as select key from records where topic = "pay";
+create view late as
+    select key like 'p' from records where appended_at >= '2026-09-08T08:00:01Z';
+create view later as select * from late;
 create index own on deploys (topic) where payload <> "v0";
 """
 
@@ -168,6 +171,7 @@ EXAMPLES = [
     (0, 'select count("keys") from paid', 'no such column: "keys"; did you mean key? *'),
     (0, f"select count(*) {PAY} and appended_at >= '2026-09-08T08:00:01Z'", "2"),
     (0, f"select count(*) {PAY} and appended_at = '2026-09-08T08:00:01Z'", "1"),
+    (0, """select sum("key like 'p'") from later""", "2"),
     (0, "select hex(sha256) from files", "sha256 is text of hexadecimal digits*"),
     (100, "select payload ->> 'cents' from records where topic = 'edited'", "9"),
 ]

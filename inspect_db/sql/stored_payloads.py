@@ -18,6 +18,7 @@ A view of the user is replaced by its own text if that needs this change, or tho
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -121,9 +122,11 @@ def require_whole_payloads(
 
 
 def _apply(sql: str, changes: _Changes) -> str:
-    for place, new in sorted(changes.items(), reverse=True):
-        sql = sql[: place.start] + new + sql[place.stop :]
-    return sql
+    parts, copied_until = [], 0
+    for place, new in sorted(changes.items(), key=lambda change: change[0].start):
+        parts += [sql[copied_until : place.start], new]
+        copied_until = place.stop
+    return "".join(parts) + sql[copied_until:]
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,20 +161,13 @@ class _Rewriter:
     def list_changes(self, sql: str, is_named: bool) -> _Changes:
         """The changes to ``sql``. There are none if no table in it needs whole payloads."""
         statement = read_statement(sql)
-        changes: _Changes = {}
+        by_name = defaultdict(list)
         for source in _list_stored_sources(statement):
-            place = statement.locate(source.span)
-            if subquery := self._write_subquery(sql, source, is_named):
-                if not source.has_alias:
-                    # A subquery belongs to no schema, so ``main.records.key`` needs an alias.
-                    uses = _find_uses_with_schema(statement, source)
-                    full_name = f"{source.schema or 'main'}.{source.table}"
-                    alias = quote_name(full_name if uses else source.table)
-                    changes |= dict.fromkeys(uses, alias)
-                    subquery += f" as {alias}"
-                changes[place] = subquery
-                if source.index_hint:  # which a subquery cannot have
-                    changes[statement.locate(source.index_hint)] = f"/*h{source.span.start}*/"
+            by_name[source.schema, source.table].append(source)
+        changes: _Changes = {}
+        for sources in by_name.values():
+            if subquery := self._write_subquery(sql, sources[0], is_named):
+                changes |= _replace_sources(statement, sources, subquery)
         return changes
 
     def _write_subquery(self, sql: str, source: Source, is_named: bool) -> str | None:
@@ -244,12 +240,22 @@ def _list_stored_sources(statement: Statement) -> Iterator[Source]:
     )
 
 
-def _find_uses_with_schema(statement: Statement, source: Source) -> list[slice]:
-    """Where this source qualifies a column like ``main.records.key``."""
-    dots = (index for index in statement.span[3:] if statement.words[index] == ".")
-    qualifiers = (range(dot - 3, dot) for dot in dots)
-    wanted = ("", source.schema or "main", source.table)
-    return [statement.locate(it) for it in qualifiers if statement.column(it) == wanted]
+def _replace_sources(statement: Statement, sources: Sequence[Source], subquery: str) -> _Changes:
+    """Put a subquery in place of each mention of one table."""
+    schema, table = sources[0].schema or "main", sources[0].table
+    # A subquery belongs to no schema, so ``main.records.key`` needs an alias.
+    qualifiers = (range(it - 3, it) for it in statement.span[3:] if statement.words[it] == ".")
+    uses = [
+        statement.locate(it) for it in qualifiers if statement.column(it) == ("", schema, table)
+    ]
+    alias = quote_name(f"{schema}.{table}" if uses else table)
+    changes = {} if all(it.has_alias for it in sources) else dict.fromkeys(uses, alias)
+    for source in sources:
+        suffix = "" if source.has_alias else f" as {alias}"
+        changes[statement.locate(source.span)] = subquery + suffix
+        if source.index_hint:  # a subquery can have none
+            changes[statement.locate(source.index_hint)] = f"/*h{source.span.start}*/"
+    return changes
 
 
 def _select_whole_payloads(schema: str, table: str, *, reads_files: bool) -> str:

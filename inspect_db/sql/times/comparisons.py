@@ -74,6 +74,10 @@ _MISUSES: Final[dict[Form, str]] = {
     "calculate with unixepoch(TIME), which gives seconds, or use date(TIME)",
     "zoneless": "the type timestamp ignores the zone of a time; write timestamptz",
 }
+_TWO_WAYS: Final = (
+    "a time is compared in two ways; write each comparison by itself, with >= and <= in place of "
+    "between"
+)
 _COMPARING_FUNCTIONS: Final = frozenset(("min", "max", "least", "greatest", "nullif"))
 
 
@@ -156,6 +160,8 @@ class _Converter:
         self._may_change = may_change
         #: The new SQL of each span, or ``None`` if a comparison needs a value as it is.
         self._changes: dict[range, _Template | None] = {}
+        #: For each name of values, the new SQL of each value.
+        self._named: dict[range, dict[str, str | None]] = {}
         #: The comparison or the call that is being checked.
         self._place = range(0)
 
@@ -192,7 +198,7 @@ class _Converter:
             return texts[span.start] + "".join(gaps[index] + texts[index] for index in span[1:])
 
         for span in sorted(self._changes, key=len):
-            if template := self._changes[span]:
+            if template := self._take_change(span):
                 sql = "".join(read(it) if isinstance(it, range) else it for it in template)
                 for index in span[1:]:
                     gaps[index] = texts[index] = ""
@@ -202,6 +208,15 @@ class _Converter:
         parts = (gap + text for gap, text in zip(gaps, texts, strict=True))
         return "".join(parts) + statement.sql[ends[-1] :], originals
 
+    def _take_change(self, span: range) -> _Template | None:
+        """Remove the change of a span, and return it."""
+        template, named = self._changes.pop(span, None), self._named.pop(span, {})
+        # A name is converted where it is compared, because its other uses need the typed value.
+        cases = [f" when '{typed}' then {sql}" for typed, sql in named.items() if sql]
+        return (
+            ("case cast(", span, " as text)", *cases, " else ", span, " end") if cases else template
+        )
+
     # -- the places that compare -----------------------------------------------------------------
 
     def _check_between(self, low: Comparison, high: Comparison) -> None:
@@ -209,7 +224,7 @@ class _Converter:
         sides: list[_Template | None] = []
         for comparison in (low, high):
             self._check_comparison(comparison)
-            sides.append(self._changes.pop(comparison.left, None))
+            sides.append(self._take_change(comparison.left))
         if any(sides):
             first, second = (side or (low.left,) for side in sides)
             negation = "not " if self._statement.words[low.left.stop] == "not" else ""
@@ -244,7 +259,9 @@ class _Converter:
         for number, candidate in enumerate(candidates):
             match self._forms.of(candidate):
                 # A value behind an alias or a condition can also be absent, so it must stay.
-                case [Value(value, span)] if span == candidate and (period := _read_period(value)):
+                case [Value(value, span, is_named=False)] if span == candidate and (
+                    period := _read_period(value)
+                ):
                     shapes = _dated_shapes(self._sample(own))
                     if len(shapes) == 1 and _WRITABLE.fullmatch(shape := shapes.pop()):
                         bounds = _write_period(period, shape)
@@ -526,15 +543,17 @@ class _Converter:
         if form.span is None or not self._may_change:
             if sql is not None:
                 raise _WrongComparison(f"a view must write {form.value!r} as {sql}")
+        elif form.is_named:
+            self._record(form.span, None)
+            typed = str(form.value).replace("'", "''")
+            if self._named.setdefault(form.span, {}).setdefault(typed, sql) != sql:
+                raise _WrongComparison(_TWO_WAYS)
         else:
             self._record(form.span, (sql,) if sql else None)
 
     def _record(self, span: range, template: _Template | None) -> None:
         if self._changes.setdefault(span, template) != template:
-            raise _WrongComparison(
-                f"{self._statement.text(span)} is compared in two ways; write the time itself or a "
-                "parameter in each comparison, and >= and <= in place of between"
-            )
+            raise _WrongComparison(_TWO_WAYS)
 
 
 def _explain_no_time(value: object) -> str:

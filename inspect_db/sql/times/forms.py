@@ -60,11 +60,15 @@ _SAMPLE_ROWS: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """A literal or a parameter. ``span`` is ``None`` for a part of a view, which cannot change."""
+    """A literal or a parameter. ``span`` is ``None`` for a part of a view, which cannot change.
+
+    If the value ``is_named``, then ``span`` is the name, which can also have other values.
+    """
 
     value: str | int | float
     span: range | None
     is_parameter: bool = False
+    is_named: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +205,7 @@ class Forms:
         parts = [self._of_term(term) for term in terms]
         values = [form for part in parts for form in part if isinstance(form, Value)]
         match parts:
-            case _ if [value.span for value in values] == [*terms]:
+            case _ if [value.span for value in values if not value.is_named] == [*terms]:
                 return [Value("".join(str(value.value) for value in values), span)]
             case _ if ["null"] in parts:
                 return ["null"]
@@ -251,7 +255,10 @@ class Forms:
             return self._of_call(first, span)
         if first.startswith("current_") and first in _SHAPES:
             return ["native" if self.is_duckdb else Shaped(_SHAPES[first], span)]
-        return self._of_name(span)
+        return [
+            replace(form, span=span, is_named=True) if isinstance(form, Value) else form
+            for form in self._of_name(span)
+        ]
 
     def _of_case(self, inside: range) -> list[Form]:
         statement = self.statement

@@ -160,6 +160,13 @@ def test_every_form_of_a_time_selects_what_datetime_selects():
         ("at >= '2027-01-05' || ' 16:39:53'", "cdef"),
         (f"with p as (select {T} as since) select type from events, p where at >= since", "cdef"),
         (f"with p (t) as (values ({T})) select type from events join p on at >= p.t", "cdef"),
+        (f"with p (t) as (select {T}) select type from events, p where t between at and at", "cd"),
+        (f"select type from events, (select {T} t) where at > t and t = {T}", "ef"),
+        (
+            f"with p (t) as (values ({T}), ('2027-01-04 23:59:59')) "
+            "select type from events, p where at >= t and at <= t",
+            "acd",
+        ),
         (f"select type, at as t from events where t >= {T}", "cdef"),
         (f"select type, date(at) as at from events where at >= {T}", "cdef"),
         ("select type from (select type, date(at) as at from events) where at > '2027-01-05'", "f"),
@@ -252,10 +259,7 @@ def test_a_time_is_right_in_every_place(events, sql, expected):
         (f"case at when {T} then 1 end", f"such as '{TIMES['c']}'"),
         (f"printf('%s', at) >= {T}", "unknown in which form"),
         ("at > type ->> '$.created'", "form is unknown"),
-        (
-            f"with p (t) as (select {T}) select 1 from events, p where at >= t and at <= t",
-            "two ways",
-        ),
+        (f"coalesce(null, {T}) between at and at", "two ways"),
         ("select 1 from events e, d.deploys x where e.at < x.at", "another form"),
         ("select 1 from events e where at < (select max(seconds) from deploys)", "a number"),
         (f"select 1 from deploys where zoned > {T}", "does not sort"),

@@ -14,11 +14,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from inspect_db.schema import schema_objects
 from inspect_db.schema.columns import column_kind
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.syntax.expressions import EQUAL, PATTERNS, UNEQUAL
 from inspect_db.syntax.lexer import words_of
-from inspect_db.syntax.structure import Statement, read_statement
+from inspect_db.syntax.structure import Statement, read_statement, sources_of
 
 BINARY_COLUMNS: Final = frozenset(("key", "payload", "metadata", "control_key", "control_value"))
 _RESPELLING: Final = frozenset(("cast", "lower", "upper"))
@@ -37,8 +38,7 @@ type _Change = tuple[range, str]
 def compare_as_text(adapted: AdaptedStatement) -> AdaptedStatement:
     """Rewrite the comparisons of one statement that would miss a BLOB."""
     sql = adapted.sql
-    words = {*words_of(sql)}
-    if not ("payload" in words or (words & BINARY_COLUMNS and words & PATTERNS)):
+    if not _may_compare_bytes(sql):
         return adapted
     statement = read_statement(sql)
     changes = [*_convert_searched(statement), *_convert_beside_function(statement)]
@@ -51,6 +51,18 @@ def compare_as_text(adapted: AdaptedStatement) -> AdaptedStatement:
             originals[new] = sql[start:end]
             sql, changed_from = sql[:start] + new + sql[end:], start
     return replace(adapted, sql=sql, originals=originals)
+
+
+def _may_compare_bytes(sql: str) -> bool:
+    """A quick test, which leaves most statements as they are."""
+    words = {*words_of(sql)}
+    if "payload" in words:
+        return True
+    if not words & PATTERNS:
+        return False
+    # A view of the user can have given a binary column another name.
+    has_user_source = any(table not in schema_objects() for _, table in sources_of(sql))
+    return has_user_source or bool(words & BINARY_COLUMNS)
 
 
 def _convert_searched(statement: Statement) -> Iterator[_Change]:

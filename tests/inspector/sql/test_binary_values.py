@@ -1,5 +1,7 @@
 """A search for text also finds the keys and payloads that are stored as BLOBs."""
 
+import sqlite3
+from contextlib import closing
 from functools import cache
 
 import pytest
@@ -31,6 +33,8 @@ def stored():
         storage.create_topic("users", {"partitions": 1})
         storage.publish("users", 0, [Record(key=key, payload=body) for key, body in RECORDS])
     inspect_db.build(store.log_dir, path := store.log_dir.with_name("a.db"), payload_bytes=100)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("create view letters as select payload as body from records")
     return store.log_dir, path
 
 
@@ -68,6 +72,10 @@ def database():
 def test_a_comparison_with_text_sees_all_bytes(database, condition, offsets):
     answer = database.sql(OFFSETS.format(condition), pattern="%Anna%")
     assert (answer.rows, answer.notes) == ([(offsets,)], ())
+
+
+def test_a_view_can_rename_the_column(database):
+    assert database.sql("select count(*) from letters where body like '%Anna%'").rows == [(3,)]
 
 
 def test_a_column_keeps_its_name(database):

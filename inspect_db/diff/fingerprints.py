@@ -164,9 +164,8 @@ def compare(
         outcome.has_corrupt_records |= any((it["state"] == CHANGED).any() for it in (a, b))
         outcome.only_a.add(a[~offset_in_b])
         outcome.only_b.add(b[~offset_in_a])
-        outcome.different.add(
-            np.append(a[offset_in_b & ~record_in_b], b[offset_in_a & ~record_in_a])
-        )
+        changed_in_a, changed_in_b = a[offset_in_b & ~record_in_b], b[offset_in_a & ~record_in_a]
+        outcome.different.add(np.append(changed_in_a, changed_in_b))
         outcome.unproven.add(a[record_in_b & a["partial"]])
     return outcome
 
@@ -184,7 +183,9 @@ def _find_reused_offsets(
         return np.empty(0, np.uint64)
     offsets = np.ascontiguousarray(b["offset"])
     order = np.argsort(offsets, kind="stable")  # which is fast for a log that is sorted already
-    rows = order[np.minimum(np.searchsorted(offsets[order], a["offset"]), len(b) - 1)]
+    # Mypy needs minutes for nested calls of NumPy, so each step has a name and a type.
+    places: NDArray[np.intp] = offsets[order].searchsorted(a["offset"])
+    rows: NDArray[np.intp] = order.take(places, mode="clip")
     ours, theirs = a["second"], b["second"][rows]
     differs = (ours != theirs) & (ours != 0) & (theirs != 0)
     if reuse == "content":
@@ -192,7 +193,8 @@ def _find_reused_offsets(
     else:
         differs &= np.maximum(ours, theirs) > earlier_end
     are_intact = (a["state"] == INTACT) & (b["state"][rows] == INTACT)
-    return np.unique(a["offset"][differs & are_intact & (offsets[rows] == a["offset"])])
+    reused: NDArray[np.uint64] = a["offset"][differs & are_intact & (offsets[rows] == a["offset"])]
+    return np.unique(reused)
 
 
 def _omit(records: NDArray[Any], offsets: NDArray[np.uint64]) -> NDArray[Any]:

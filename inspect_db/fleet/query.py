@@ -26,7 +26,7 @@ from inspect_db.sources.extract import private_folder
 from inspect_db.sql.stored_payloads import names_payload
 from inspect_db.sql.times.comparisons import convert_times
 from inspect_db.syntax.digests import explain_blob_use
-from inspect_db.syntax.lexer import words_of
+from inspect_db.syntax.lexer import tokens_of, words_of
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
 _NATIVE_TYPES: Final = re.compile(
@@ -34,6 +34,7 @@ _NATIVE_TYPES: Final = re.compile(
 )
 #: DuckDB puts this before the message of ``error()``.
 _RAISED_BY_SQL: Final = "Invalid Input Error: "
+_HIDDEN_TIME: Final = re.compile(r"(\$\w*\$|\[[^\]]*')\d{4}-\d\d-\d\d")
 _NO_TABLE: Final = re.compile(r"Catalog Error: Table with name (\w+) does not exist")
 
 
@@ -123,11 +124,25 @@ def _prepare_query(
     """Return the columns of a query as it was typed, and the query with its times converted."""
     if not _is_query(connection, sql):
         raise Failure("--sql must be one query, such as select or describe; exports are read-only")
-    if refusal := explain_blob_use(sql) or explain_escaped_search(sql):
+    if refusal := explain_blob_use(sql) or explain_escaped_search(sql) or _explain_hidden_time(sql):
         raise Failure(refusal)
     converted = convert_times(None, sql, {}).sql
     typed = connection.sql(sql)
     return typed.columns, typed if converted == sql else connection.sql(converted)
+
+
+def _explain_hidden_time(sql: str) -> str | None:
+    """Return an error message for a time in a kind of literal that SQLite does not have.
+
+    The rule for times reads the syntax of SQLite, so it would not convert such a time.
+    """
+    for token in tokens_of(sql):
+        if _HIDDEN_TIME.match(sql, token.start()):
+            return (
+                "a time between dollar signs or in square brackets would be compared letter by "
+                "letter. Write it in single quotes, and a list in round brackets: in ('…', '…')"
+            )
+    return None
 
 
 def _is_query(connection: duckdb.DuckDBPyConnection, sql: str) -> bool:

@@ -91,6 +91,24 @@ def test_a_search_for_what_a_cast_would_escape_is_refused(exports):
         assert ask(exports, f"{count}({condition})") == [[1]]
 
 
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "appended_at >= $$2027-01-05T16:39:53Z$$",
+        "appended_at >= $t$2027-01-05 16:39$t$",
+        "appended_at in ['2027-01-05T16:39:53Z']",
+        "list_contains(['x', '2027-01-05'], appended_at)",
+    ],
+)
+def test_a_time_in_a_literal_that_only_duckdb_has_is_refused(exports, condition):
+    with pytest.raises(Failure, match="Write it in single quotes, and a list in round brackets"):
+        ask(exports, f"select count(*) {ORDERS} and {condition}")
+
+
+def test_a_time_inside_a_string_is_no_such_literal(exports):
+    assert ask(exports, "select '$$2027-01-05$$ [''2027-01-05'']' <> $$x$$, ['a'][1]") == [[1, "a"]]
+
+
 def test_an_older_export_has_digests_as_text_and_no_silent_payloads(tmp_path):
     unpack_tar(Path(__file__).parents[2] / "stored/0.19.0/exports.tar.xz", tmp_path)
     folder = str(tmp_path / "exports")

@@ -50,4 +50,4 @@ def _find_blob_uses(sql: str) -> list[slice]:
     columns = (
         it for it in operands if (column := statement.column(it)) and column.name in _COLUMNS
     )
-    return sorted({statement.locate(span) for span in columns})
+    return sorted({statement.locate(span) for span in columns}, key=lambda place: place.start)

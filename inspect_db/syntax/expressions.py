@@ -258,7 +258,7 @@ class Expressions:
     @cached_property
     def comparisons(self) -> list[Comparison]:
         """All comparisons, the inner ones before those that contain them."""
-        comparisons = []
+        comparisons: list[Comparison] = []
         end = 0
         for left in self.operands:
             if self.words[left.start - 1] == "case":

@@ -135,7 +135,8 @@ def _iter_time_uses(words: Sequence[str]) -> Iterator[Literal["filter", "summary
     names = {"appended_at"}
     is_time_column = False
     # For each open bracket: the clause that it is in, and the word before it.
-    clauses, callers = [""], []
+    clauses = [""]
+    callers: list[str] = []
     for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
         if is_time_column and not callers:
             # The word at the end of a result column can be an alias, which later clauses can use.

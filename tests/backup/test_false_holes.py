@@ -66,7 +66,7 @@ def test_the_checksums_of_a_database_are_those_of_the_content():
     with closing(sqlite3.connect("a.db")) as database:
         found = dict(database.execute("SELECT path, sha256 FROM files"))
     for name, data in contents("log").items():
-        assert found[name] == hashlib.sha256(data).digest(), name
+        assert found[name] == hashlib.sha256(data).hexdigest(), name
 
 
 @pytest.mark.parametrize(

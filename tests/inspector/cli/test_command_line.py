@@ -32,7 +32,7 @@ def parse_help_examples(words: tuple[str, ...]) -> list[list[str]]:
     for word in words:
         assert isinstance(command, click.Group)
         command = command.commands[word]
-    text = command.get_help(click.Context(command))
+    text = command.get_help(click.Context(command)).replace("\\\n", "")  # as a shell joins lines
     return [
         shlex.split(line, comments=True) for line in re.findall(r"^ +inspect-db (.+)$", text, re.M)
     ]

@@ -35,6 +35,9 @@ _NATIVE_TYPES: Final = re.compile(
 #: DuckDB puts this before the message of ``error()``.
 _RAISED_BY_SQL: Final = "Invalid Input Error: "
 _HIDDEN_TIME: Final = re.compile(r"(\$\w*\$|\[[^\]]*')\d{4}-\d\d-\d\d")
+#: The errors about times advise this function of SQLite.
+_UNIXEPOCH: Final = "create macro unixepoch(time) as floor(epoch(time::timestamptz))::bigint"
+_NO_FUNCTION: Final = re.compile(r"Binder Error: No function matches .*? '(.*?)'\.")
 _NO_TABLE: Final = re.compile(r"Catalog Error: Table with name (\w+) does not exist")
 
 
@@ -64,7 +67,8 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
         # Each view opens the files of all brokers, so only those that the query names are made.
         words = set(re.findall(r"\w+", sql.lower()))
         mentioned_tables = [table for table in tables if table in words]
-        whole_payloads = names_payload(words_of(sql))
+        # DuckDB's columns() names columns by a pattern.
+        whole_payloads = names_payload(words_of(sql)) or "columns" in words_of(sql)
         try:
             # Raises ``UnicodeEncodeError`` unless both are valid UTF-8.
             (temp_directory + sql).encode()
@@ -73,6 +77,7 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                 connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])
                 connection.execute("set enable_external_access = false")
                 connection.execute("set lock_configuration = true")
+                connection.execute(_UNIXEPOCH)
                 for table in {"exports", *(mentioned_tables or tables)}:
                     create_view(connection, folder, table, whole_payloads=whole_payloads)
                 columns, relation = _prepare_query(connection, sql)
@@ -100,7 +105,18 @@ def _explain_error(error: duckdb.Error, tables: list[str]) -> str:
             f"no export has the table {table}, which earlier releases did not write; "
             "repeat the export"
         )
+    if mismatch := _NO_FUNCTION.match(str(error)):  # DuckDB goes on with a long list of candidates
+        return f"{mismatch[0]} {_advise_conversion(mismatch[1])}"
     return " ".join(str(error).partition("\n\nLINE")[0].split()).removeprefix(_RAISED_BY_SQL)
+
+
+def _advise_conversion(call: str) -> str:
+    """Return the advice for a ``call`` with wrong types, such as ``-(VARCHAR, VARCHAR)``."""
+    if "BLOB" in call:
+        return "For the text of a key or a payload, write decode(payload, 'replace')."
+    if "VARCHAR" in call:
+        return "To calculate with a time, write TIME::timestamptz. Cast other text likewise."
+    return "Cast the arguments."
 
 
 @contextmanager

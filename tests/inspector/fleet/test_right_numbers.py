@@ -105,6 +105,24 @@ def test_a_time_in_a_literal_that_only_duckdb_has_is_refused(exports, condition)
         ask(exports, f"select count(*) {ORDERS} and {condition}")
 
 
+def test_the_advice_of_an_error_works_in_duckdb_too(exports):
+    with pytest.raises(Failure, match=r"compare unixepoch\(TIME\)"):
+        ask(exports, f"select count(*) {ORDERS} and appended_at > 1789473600")
+    assert ask(exports, "select unixepoch('2026-09-15T12:00:00.900000000Z')") == [[1789473600]]
+    for expression, advice in {
+        "payload like '%a%'": "For the text of a key or a payload, write decode",
+        "max(appended_at) - min(appended_at)": "To calculate with a time, write TIME::timestamptz",
+    }.items():
+        with pytest.raises(Failure, match=advice) as raised:
+            ask(exports, f"select {expression} {ORDERS}")
+        assert "Candidate" not in str(raised.value)
+
+
+def test_a_pattern_of_columns_gets_whole_payloads_or_fails(exports):
+    with pytest.raises(Failure, match="the broker cut lacks the"):
+        ask(exports, "select count(columns('payload$')) from records where broker = 'cut'")
+
+
 def test_a_time_inside_a_string_is_no_such_literal(exports):
     assert ask(exports, "select '$$2027-01-05$$ [''2027-01-05'']' <> $$x$$, ['a'][1]") == [[1, "a"]]
 

@@ -55,6 +55,11 @@ def test_the_json_view_changes_only_white_space(payload, shown):
     assert shown in html.unescape(str(listed))
 
 
+@pytest.mark.parametrize("payload", ["x" * 65_536, "[" * 100 + "0," * 30_000 + "0" + "]" * 100])
+def test_the_page_of_a_record_shows_all_of_the_payload_that_it_says(payload):
+    assert list(filters.FILTERS["lines"](payload)) == [payload]
+
+
 @pytest.mark.slow
 def test_an_orphan_shows_its_files_first_and_only_the_advice_for_orphans(damaged):
     page = damaged[0].page(f"{HOME}/directory/old-orders")

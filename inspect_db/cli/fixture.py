@@ -138,10 +138,7 @@ def new(
         print_message(f"The draft fails until you {ask_for_review(description.missing)}.")
     else:
         print_message("Review case.json, which expects what the inspector reports today.")
-    cases = quote(into)
-    print_message(
-        f"Then run `inspect-db fixture check {cases}` or `pytest --cursus-cases {cases}`."
-    )
+    print_message(f"Then run `inspect-db fixture check {quote(into)}`.")
 
 
 @command.command("check")

@@ -20,6 +20,8 @@ from inspect_db.sql import catalogue, session
 AS_OF = "2027-01-01T00:00:00Z"
 BEFORE_0_3 = {"244212b", "0.2.0"}
 DIRECTORIES = {"directory", "hash", "orphan", "older-release", "later-release"}
+#: These can have only 4 bytes of each payload. The releases searched those, and today's refuses.
+CUT_PAYLOADS = {"payload-bytes", "topic"}
 #: Columns of schema 2 that have another form today.
 OTHER_FORM = {"built_at", "as_of", "updated_at", "detail"}
 #: Its answers that were wrong for this evidence.
@@ -118,6 +120,17 @@ def with_live_file_first(row):
     return row
 
 
+def as_file_of_today(row, kind):
+    """The releases printed digests as bytes, and described the unpacking of an archive."""
+    digests = {
+        column: row[column].encode(errors="surrogateescape").hex()
+        for column in ("content", "sha256")
+        if row[column] is not None
+    }
+    unknown = ("changed_at", "ctime_ns", "device", "inode") if "archive" in kind else ()
+    return row | digests | {column: None for column in unknown if column in row}
+
+
 def values(said, columns):
     if "refusal" in said:
         return "refused"
@@ -134,6 +147,9 @@ def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
             if DELETED.fullmatch(name) or (release, name) == ("0.3.0", "table way_out"):
                 continue
             now = answer(connection, then["words"], capsys)
+            if name == "query payload_search" and kind in CUT_PAYLOADS and "refusal" in now:
+                assert "has only the first 4 bytes of each" in now["refusal"]
+                continue
             columns = {column for row in then.get("rows", ()) for column in row}
             columns -= {*DELETED_COLUMNS.get(name, "").split(), "unconfirmed"}
             if release in OUTDATED_ADVICE:
@@ -150,6 +166,8 @@ def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
                 columns.discard("missing_partitions")
             if (kind, name) == ("orphan", "query copies"):
                 then = {"rows": list(map(with_live_file_first, then["rows"]))}
+            if name == "table files" and "rows" in then:
+                then = {"rows": [as_file_of_today(row, kind) for row in then["rows"]]}
             assert values(now, sorted(columns)) == values(then, sorted(columns)), name
 
 

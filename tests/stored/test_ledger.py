@@ -183,9 +183,10 @@ def select(database, sql):
 
 
 def assert_has_state(database, ledger, *, with_payloads=True):
+    payload = "lower(hex(payload))" if with_payloads else "''"
     records = select(
         database,
-        """select topic, partition, record_offset, lower(hex(key)), lower(hex(payload))
+        f"""select topic, partition, record_offset, lower(hex(key)), {payload}
         from committed_records where topic not glob '__*'""",
     )
     sent = ledger["last"]["records"]

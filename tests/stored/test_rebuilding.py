@@ -42,6 +42,8 @@ def test_only_additions_and_lost_commits_keep_it(release, tmp_path):
     assert "has your trigger files." in rebuild(trigger).notes[0]
     shutil.rmtree(logs / "__consumer_offsets")
     with inspect_db.open(original) as old, inspect_db.open(rebuild().kept) as history:
-        commits, payloads = "select * from offset_history", "select count(payload) from records"
+        commits = "select * from offset_history"
         assert history.sql(commits).rows == old.sql(commits).rows != []
-        assert history.sql(payloads).rows == [(0,)] != old.sql(payloads).rows
+        kept, stored = (it.sql("select * from records").dicts() for it in (history, old))
+        assert not any(row["payload"] for row in kept)
+        assert any(row["payload"] for row in stored)

@@ -61,7 +61,7 @@ def database(tmp_path_factory):
         compact()
         work(31, 32)
     inspect_db.build(
-        store.log_dir, folder / "a.db", history=[first, second], payload_bytes=100, jobs=1
+        store.log_dir, folder / "a.db", history=[first, second], payload_bytes=999, jobs=1
     )
     return folder / "a.db"
 

@@ -98,7 +98,8 @@ def test_the_reference_implementation_gives_the_right_rows(name: str, where: str
         Directory(help_.log_dir(value)) if key == "backup" else value
         for key, value in question.parameters.items()
     ]
-    rows = ANSWERS[name](Directory(help_.log_dir(where)), *arguments)
+    answer = ANSWERS[name](Directory(help_.log_dir(where)), *arguments)
+    rows = [row[: len(question.columns)] for row in answer]  # a query can have further columns
     assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 

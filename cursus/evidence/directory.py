@@ -71,7 +71,12 @@ from cursus.replay.verdicts import startup_step_of_log
 _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
 #: one. This does not apply to logs, indexes and the manifest.
-_REPLACED_BY_BROKER: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
+_REPLACED_BY_BROKER: Final = {
+    FileKind.HWM,
+    FileKind.PRODUCERS,
+    FileKind.START_RECORD,
+    FileKind.JOURNAL,
+}
 #: Only a scan of a log can go on after a bad block.
 _LOGS: Final = {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}
 

@@ -55,6 +55,7 @@ _MAX_LISTED_PATHS: Final = 20
 _DISPENSABLE: Final = {
     FileKind.SEGMENT_CHECKSUMS: ". You can delete it, which only leaves its records unchecked",
     FileKind.RESTORE_HISTORY: ". You can delete it, because it only lists earlier restores",
+    FileKind.START_RECORD: ". You can delete it, because it only says what retention has deleted",
 }
 _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 
@@ -212,7 +213,7 @@ def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
     """
     files = [child for child in children if child.type == "file" and child.size]
     return any(_is_valid(evidence, child) for child in files) or all(
-        child.kind is FileKind.SEGMENT_CHECKSUMS
+        child.kind in layout.DISPENSABLE_KINDS
         or _is_unused_index(evidence, child)
         or _is_ignored(child)
         for child in files

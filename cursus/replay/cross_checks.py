@@ -8,7 +8,6 @@ offsets of each transaction, the *staged* data. After reading all files, the sta
     confirm_lost_markers         Does a transaction lack a marker, as expiry empties the journal?
     CommittedTransactionCheck    Do the logs or groups lack data of a committed transaction?
     report_lost_commits          Do the groups lack offsets that any journal entry has committed?
-    check_log_start              Is the start of a log gone, although retention cannot remove it?
     report_shortened_logs        Can transactions have had records before the start of a log?
     report_future_times          Is a stored time later than ``as_of``, the time of the check?
 
@@ -23,13 +22,12 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
-from cursus.catalogue.findings import Finding, Lost, finding
+from cursus.catalogue.findings import Finding, finding
 from cursus.console.display import shorten
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.formats import timestamps
 from cursus.formats.metadata.journal import Transaction
-from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.changes.commit import staged_offsets, staged_records
 from cursus.replay.changes.storage_state import PartitionKey
@@ -39,30 +37,6 @@ from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, expires_at
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import never_loses_log_start
-from cursus.replay.verdicts import startup_step_of_log
-
-
-def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
-    """Report a missing first segment if retention never removes segments of the log."""
-    if not log.segments or log.log_start == 0 or definition is None:
-        return None
-    # Retention may have removed the first segments.
-    if not never_loses_log_start(definition, internal=log.internal):
-        return None
-    return finding(
-        "log_head_missing",
-        log.topic,
-        message=f"the log of partition {log.partition} begins at offset {log.log_start}, not at 0",
-        # What a starting broker does about it. ``None`` selects the default of this code.
-        effect="ignores" if log.internal else None,
-        step=startup_step_of_log(log.internal),
-        lost=Lost(records=log.log_start, first_offset=0, last_offset=log.log_start - 1),
-        topic=log.topic,
-        partition=log.partition,
-        offset=log.log_start,
-    )
-
 
 # -- the journal and the logs ------------------------------------------------------------
 

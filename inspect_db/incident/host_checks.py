@@ -303,7 +303,7 @@ def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, i
 
 def _belongs_to_broker(entry: Entry) -> bool:
     """Is this one of the broker's own lasting files or directories, which it needs?"""
-    if entry.kind is FileKind.SEGMENT_CHECKSUMS:
+    if entry.kind in {FileKind.SEGMENT_CHECKSUMS, FileKind.START_RECORD}:
         return False
     return layout.file_class(entry.kind) not in {FileClass.FOREIGN, FileClass.TEMPORARY}
 

@@ -97,7 +97,7 @@ def report_unreadable(path: str, error: OSError, kind: FileKind | None = None) -
         kind = layout.classify(parts, directory=True).kind
     file_class = layout.file_class(kind)
     effect: Effect = "refuses"
-    is_optional = file_class in _NOT_READ or kind is FileKind.SEGMENT_CHECKSUMS
+    is_optional = file_class in _NOT_READ or kind in layout.DISPENSABLE_KINDS
     if kind is not FileKind.RAFT_DIRECTORY and is_optional:
         effect = "ignores"
     elif error.errno in _NOT_PERMITTED:

@@ -23,6 +23,7 @@ from typing import NamedTuple
 from cursus import layout
 from cursus.catalogue.findings import Finding, Lost, Step, finding
 from cursus.console.terminal import format_range
+from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.changed_records import index_by_offset
@@ -54,6 +55,9 @@ class CheckedLog:
 
     ``readable`` is False if a segment could not be read. ``record_count``, ``log_end`` and
     ``next_offset`` are then unreliable.
+
+    ``removals`` says why each offset below ``log_start`` is gone (``checks.log_start``). If no
+    segment is left, they end at the recorded start.
     """
 
     topic: str
@@ -70,6 +74,8 @@ class CheckedLog:
     torn_tail: TornTail | None
     readable: bool
     damaged: bool
+    start_record: StartRecord | None = None
+    removals: tuple[Removal, ...] = ()
 
     @property
     def active(self) -> SegmentScan | None:

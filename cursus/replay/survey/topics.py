@@ -87,6 +87,18 @@ class TopicStorage:
     #: The logs that an older release has named. See :func:`classify_older_logs`.
     older_names: dict[str, str] = field(default_factory=dict)
 
+    @property
+    def lifecycle_epoch(self) -> int:
+        """The lifecycle epoch to which the records belong.
+
+        Epochs begin at 1. Both the manifest and a marker file in the topic's directory store the
+        epoch. During an unfinished truncation they differ, and the records belong to the marker's.
+        """
+        # A directory that is gone has no marker, which looks like an unfinished truncation.
+        if self.definition is not None and (self.state == "live" or not self.directory):
+            return self.definition.lifecycle_epoch
+        return self.marker_epoch or 1
+
 
 @dataclass(frozen=True, slots=True)
 class TopicsReplay:

@@ -1,0 +1,86 @@
+"""Encode the *start record* of a partition, which says why its log does not begin at offset 0.
+
+``partition_<p>.start`` has one line of JSON, and then its CRC32C as eight hexadecimal digits::
+
+    {"version":1,"lifecycle_epoch":1,"removals":[{"first":0,"end":20,"cause":"retention",
+    "removed_at":"2030-01-30T03:00:00Z","limit":"retention_hours=24"}]}
+    5d1c07aa
+
+The removals cover all offsets below the recorded start, in order. The checksum is there because one
+changed digit would invent a loss, or hide one. Upstream Cursus has no such file.
+"""
+
+from datetime import datetime
+from itertools import pairwise
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from cursus.formats.crc32c import crc32c
+
+#: Enough for thousands of removals. A longer file is invalid.
+MAX_BYTES: Final = 1 << 20
+#: ``lost`` offsets were gone before retention reached them, and an operator can accept that.
+#: ``unknown`` ones were gone before the first record, as in the storage of an earlier release.
+Cause = Literal["retention", "lost", "accepted_loss", "unknown"]
+
+
+class Removal(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The offsets from ``first`` to before ``end``, which are gone for one cause.
+
+    For retention, ``removed_at`` is the time of the last pass, and ``limit`` the one that the
+    segments exceeded. For other causes, the time says when a broker found the offsets missing.
+    """
+
+    first: int
+    end: int
+    cause: Cause
+    removed_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    limit: str | None = None
+
+
+class StartRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The removals of a log. A truncation begins a new ``lifecycle_epoch``, without any."""
+
+    version: Literal[1] = 1
+    lifecycle_epoch: int
+    removals: tuple[Removal, ...] = ()
+
+    def __post_init__(self) -> None:
+        bounds = pairwise([0, *(it.end for it in self.removals)])
+        for item, (first, end) in zip(self.removals, bounds, strict=True):
+            if item.first != first or end <= first:
+                raise ValueError("the removals do not follow each other")
+
+    @property
+    def start(self) -> int:
+        """The offset at which the log should begin."""
+        return self.removals[-1].end if self.removals else 0
+
+    def list_below(self, offset: int) -> tuple[Removal, ...]:
+        """Return the removals below an offset. A crash can leave a log that has the later ones."""
+        return tuple(
+            msgspec.structs.replace(it, end=min(it.end, offset))
+            for it in self.removals
+            if it.first < offset
+        )
+
+
+_DECODER: Final = msgspec.json.Decoder(StartRecord)
+
+
+def encode(record: StartRecord) -> bytes:
+    """Return the content of the file."""
+    line = msgspec.json.encode(record)
+    return b"%b\n%08x\n" % (line, crc32c(line))
+
+
+def decode(data: bytes) -> StartRecord | None:
+    """Return the record, or ``None`` if the content is invalid."""
+    line, _, checksum = data.partition(b"\n")
+    if checksum != b"%08x\n" % crc32c(line):
+        return None
+    try:
+        return _DECODER.decode(line)
+    except msgspec.DecodeError:
+        return None

@@ -28,7 +28,7 @@ from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
 from cursus.replay.openings import Action
 from cursus.replay.release import Release, is_only_about_format
-from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup
+from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup, with_possible_loss
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
 MAX_MESSAGE_LENGTH: Final = 400
@@ -59,14 +59,14 @@ EMPTY: Final = (
 )
 DOUBTFUL: Final = (
     "STARTS, BUT DATA MAY BE MISSING",
-    "a broker starts without repairs, but some files point to data that it will not serve.",
+    "a broker starts, but some files point to data that it will not serve.",
 )
 CHANGED: Final = (
     "STARTS WITH DAMAGE",
     "a broker starts, but does not serve corrupt records.",
 )
 _LEAVES_GAP: Final = (
-    "STARTS WITH REPAIRS",
+    "STARTS WITH DAMAGE",
     "a broker starts, but a log has lost records at its end, so new records follow a gap.",
 )
 #: The code of a record whose transaction has no marker, and is not going to get one.
@@ -74,7 +74,7 @@ LOST_MARKER: Final = "txn_record_unresolved"
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 # Codes which say that the input is only a part of a log directory.
 _PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
-#: The codes of all findings that :func:`headline` looks at.
+#: The codes of the findings that :func:`headline` needs beside the first cause.
 HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES | {RECORD_CHANGED}
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
@@ -112,23 +112,20 @@ class CheckResult(Protocol):
 # -- words ------------------------------------------------------------------------------
 
 
-def headline(
-    verdict: str, findings: Sequence[Finding], *, may_lack_data: bool = False
-) -> tuple[str, str]:
+def headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    A clean start gets the headline ``DOUBTFUL`` if a finding suggests a loss. The caller sets
-    ``may_lack_data`` if it knows of a loss that no finding shows, either from a backup, or from the
-    impact that a database has stored.
+    Damage gets the headline ``DOUBTFUL`` if no finding proves it.
     """
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
-    if verdict == "starts_with_repairs" and any("continues_at" in it.detail for it in findings):
-        return _LEAVES_GAP
-    if verdict == "starts_with_damage" and any(it.code == RECORD_CHANGED for it in findings):
-        return CHANGED
-    doubtful = verdict == "starts_clean" and (may_lack_data or find_signs_of_loss(findings))
-    return DOUBTFUL if doubtful else HEADLINES[verdict]
+    if find_signs_of_loss(findings):
+        verdict = with_possible_loss(verdict)
+    if verdict != "starts_with_damage":
+        return HEADLINES[verdict]
+    if any(it.effect == "data_missing" for it in findings):
+        return CHANGED if any(it.code == RECORD_CHANGED for it in findings) else HEADLINES[verdict]
+    return _LEAVES_GAP if any("continues_at" in it.detail for it in findings) else DOUBTFUL
 
 
 def describe_keeping(topic: str) -> str:
@@ -191,8 +188,8 @@ def format_opening(
     if notice := Release.of(result.findings).notice:
         yield safe_text(notice)
         yield ""
-    yield format_headline(result, may_lack_data=may_lack_data)
-    yield from _announce_blocked_consumers(result, may_lack_data=may_lack_data)
+    yield format_headline(result)
+    yield from _announce_blocked_consumers(result)
     yield ""
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND
@@ -203,11 +200,11 @@ def format_opening(
     yield from [f"  {log_dir}, {checked}"] if is_brief else [f"  {log_dir}", f"  {checked}"]
 
 
-def _announce_blocked_consumers(result: CheckResult, *, may_lack_data: bool) -> Iterator[str]:
+def _announce_blocked_consumers(result: CheckResult) -> Iterator[str]:
     """Yield a line if a transaction that no broker will finish holds the last stable offset."""
     # A running broker may have written the marker since it was looked for. So a directory in use
     # gets the line only beside another sign of a loss.
-    if result.verdict == "refuses" or (result.in_use and not may_lack_data):
+    if result.verdict == "refuses" or (result.in_use and result.verdict != "starts_with_damage"):
         return
     offsets: dict[str, int] = {}
     contradicted = set()
@@ -236,8 +233,8 @@ def _announce_blocked_consumers(result: CheckResult, *, may_lack_data: bool) -> 
 
 def format_headline(result: CheckResult, *, may_lack_data: bool = False) -> str:
     """Return the headline with its sentence."""
-    chosen = headline(result.verdict, result.findings, may_lack_data=may_lack_data)
-    if result.verdict == "starts_clean" and result.holds_nothing and chosen != DOUBTFUL:
+    chosen = headline(result.verdict, result.findings)
+    if chosen == HEADLINES["starts_clean"] and result.holds_nothing:
         chosen = EMPTY
     title, sentence = chosen
     if Release.of(result.findings).notice:
@@ -306,7 +303,7 @@ def _format_never_stored(release: Release) -> Iterator[str]:
 def format_details(result: CheckResult, *, everything: bool = False) -> Iterator[str]:
     """Return the first cause, the steps, the other findings and the actions."""
     release = Release.of(result.findings)
-    signs = find_signs_of_loss(result.findings) if result.verdict == "starts_clean" else []
+    signs = find_signs_of_loss(result.findings) if result.first_cause is None else []
     cause = _find_leading_finding(result) or min(signs, key=_severity_rank, default=None)
     if cause is not None:
         yield ""

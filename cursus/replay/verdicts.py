@@ -59,6 +59,11 @@ def first_cause(verdict: Verdict, findings: Iterable[Finding]) -> Finding | None
     return next((item for item in findings if item.effect == effect and item.step), None)
 
 
+def with_possible_loss(verdict: Verdict) -> Verdict:
+    """Return the verdict that people and monitors get if data may be missing."""
+    return "starts_with_damage" if verdict in {"starts_clean", "starts_with_repairs"} else verdict
+
+
 def may_stop_startup(item: Finding) -> bool:
     """Return True if this finding prevents startup, or if its effect on startup is unknown."""
     return item.effect in {"refuses", "unknown"}

@@ -35,7 +35,7 @@ from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
+from cursus.replay.verdicts import StepOutcome, Verdict, first_cause, verdict_of, with_possible_loss
 from inspect_db import sources
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
 from inspect_db.check.scrub_result import Scrub
@@ -64,12 +64,13 @@ class Judgement:
     has the incidents, impact and recovery steps, or is ``None`` if they were not computed.
 
     ``in_use`` says whether a broker was using the directory, and is ``None`` if that is unknown.
+    ``startup_verdict`` says only what a broker notices at startup. Report :attr:`verdict` instead.
     """
 
     log_dir: str
     in_use: bool | None
     as_of: int
-    verdict: Verdict
+    startup_verdict: Verdict
     steps: tuple[StepOutcome, ...]
     actions: tuple[Action, ...]
     findings: tuple[Finding, ...]
@@ -93,7 +94,7 @@ class Judgement:
             log_dir=plan.log_dir,
             in_use=plan.in_use,
             as_of=plan.as_of,
-            verdict=plan.verdict,
+            startup_verdict=plan.verdict,
             steps=plan.steps,
             actions=plan.actions,
             findings=plan.findings,
@@ -109,7 +110,7 @@ class Judgement:
             log_dir=name,
             in_use=None,
             as_of=as_of,
-            verdict="undetermined",
+            startup_verdict="undetermined",
             steps=steps,
             actions=(),
             findings=ordered,
@@ -117,9 +118,16 @@ class Judgement:
         )
 
     @property
+    def verdict(self) -> Verdict:
+        """The verdict of every command, page and database: a possible loss counts as damage."""
+        if self.data_may_be_missing:
+            return with_possible_loss(self.startup_verdict)
+        return self.startup_verdict
+
+    @property
     def first_cause(self) -> Finding | None:
-        """The first finding that causes the verdict, or ``None`` for a clean start."""
-        return first_cause(self.verdict, self.findings)
+        """The first finding that causes ``startup_verdict``, or ``None`` for a clean start."""
+        return first_cause(self.startup_verdict, self.findings)
 
     @property
     def data_may_be_missing(self) -> bool:
@@ -128,7 +136,8 @@ class Judgement:
             return True
         if self.assessment is not None and self.assessment.impact:
             return True
-        return self.verdict == "starts_with_damage" or bool(find_signs_of_loss(self.findings))
+        is_proven = self.startup_verdict == "starts_with_damage"
+        return is_proven or bool(find_signs_of_loss(self.findings))
 
 
 def judge(
@@ -191,7 +200,12 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
     if is_from_later_release:
         # A stored finding can have the advice to empty such a directory, so replace it.
         findings = tuple(map(release.with_later_advice, findings))
-    steps = connection.execute("select step, name, outcome from recovery_steps order by step")
+    steps = tuple(
+        StepOutcome(step, name, outcome, tuple(item for item in findings if item.step == step))
+        for step, name, outcome in connection.execute(
+            "select step, name, outcome from recovery_steps order by step"
+        )
+    )
     actions: Iterable[Any] = ()
     holds_something = True
     is_whole_directory = coverage_of(connection) is None
@@ -208,11 +222,9 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
         log_dir=from_name(log_dir),
         in_use=None if in_use is None else bool(in_use),
         as_of=timestamps.parse(as_of),
-        verdict=verdict,
-        steps=tuple(
-            StepOutcome(step, name, outcome, tuple(item for item in findings if item.step == step))
-            for step, name, outcome in steps
-        ),
+        # The stored verdict also counts a possible loss.
+        startup_verdict=verdict_of(steps) if verdict == "starts_with_damage" else verdict,
+        steps=steps,
         actions=tuple(
             Action(
                 step=step,
@@ -229,6 +241,16 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
         built_at=built_at,
         assessment=read_assessment(connection, transactions=transactions),
     )
+
+
+def complete_stored_verdict(connection: SqlConnection) -> Verdict:
+    """Replace the startup check's verdict in ``build`` with the full one, and return that."""
+    verdict: Verdict
+    (verdict,) = connection.execute("select verdict from build").fetchone()
+    if with_possible_loss(verdict) != verdict:
+        verdict = read_judgement(connection, transactions=False).verdict
+        connection.execute("update build set verdict = ?", (verdict,))
+    return verdict
 
 
 def read_assessment(connection: SqlConnection, *, transactions: bool = False) -> Assessment | None:
@@ -305,14 +327,12 @@ def read_incomplete_transactions(
     )
 
 
-def read_headline(connection: SqlConnection, verdict: str) -> tuple[str, str]:
+def read_headline(connection: SqlConnection) -> tuple[str, str]:
     """Return the headline and its sentence for the verdict of a database."""
+    (verdict,) = connection.execute("select verdict from build").fetchone()
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
-    findings = list(_read_findings(connection, f"code in ({codes})"))
-    has_affected_records = (
-        _is_assessed(connection) and connection.execute("select 1 from impact limit 1").fetchall()
-    )
-    return verdict_text.headline(verdict, findings, may_lack_data=bool(has_affected_records))
+    is_needed = f"code in ({codes}) or finding_id = (select first_cause from build)"
+    return verdict_text.headline(verdict, list(_read_findings(connection, is_needed)))
 
 
 def _is_assessed(connection: SqlConnection) -> bool:

@@ -96,8 +96,8 @@ def verdict(**options: Any) -> int:
 
     The exit code is that of the first line: 1 for unreadable, 5 for refuses, 6 for undetermined, 4
     for starts_with_damage, 6 for unconfirmed, 3 for starts_with_repairs, and 0 for starts_clean.
-    Unconfirmed means that a broker would start, but the directory is empty, is in use, may have
-    lost data, or was checked more than a day ago.
+    Unconfirmed means that a broker would start, but the directory is empty, is in use, or was
+    checked more than a day ago.
     """
     return _run_tasks(export_dir=None, **options)
 

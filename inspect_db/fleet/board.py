@@ -5,8 +5,8 @@ broker's log directory, an archive of it, or an SQLite database that was built f
 ``processes`` and ``cluster`` call :func:`examine` with a :class:`Task` for each source.
 
 A line's status is normally the *verdict* of the startup check: whether a broker would start. But
-``starts_clean`` becomes ``unconfirmed`` if anything points to a loss, or if the source is
-incomplete or old. A ``Judgement`` holds the verdict and the problems that were found. Its
+``starts_clean`` becomes ``unconfirmed`` if the source is empty, in use, incomplete or
+old. A ``Judgement`` holds the verdict and the problems that were found. Its
 ``first_cause`` is the first problem that leads to the verdict.
 """
 
@@ -23,7 +23,7 @@ from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import ExportResult, NotReplaced, export
-from inspect_db.incident.verdict import EXIT_CODES, finding_json
+from inspect_db.incident.verdict import EXIT_CODES, check_and_assess, finding_json
 from inspect_db.load.options import BuildOptions
 
 #: The exit code of each status, from the worst to the best. A source that was not examined comes
@@ -89,9 +89,7 @@ def examine(task: Task) -> StatusLine:
         with sources.open_source(task.source) as source:
             exported = None
             if task.folder is None:
-                judgement = judge(
-                    source, task.options.config, task.options.as_of, allow_topic_directory=True
-                )
+                judgement = _judge(source, task.options)
             else:
                 exported = export(source, task.folder, task.options, task.source, force=task.force)
                 judgement = exported.judgement
@@ -107,6 +105,13 @@ def examine(task: Task) -> StatusLine:
         return make_unreadable_line(task, f"{name}{error.strerror or error}")
     except Exception as error:  # a bug in one source's task must not lose the other results
         return make_unreadable_line(task, f"{type(error).__name__}: {error}")
+
+
+def _judge(source: sources.Source, options: BuildOptions) -> Judgement:
+    """Return the result of ``inspect-db verdict``, which does not accept a topic directory."""
+    if source.kind == "topic":
+        return judge(source, options.config, options.as_of, allow_topic_directory=True)
+    return check_and_assess(source, options.config, options.as_of)
 
 
 def _build_line(
@@ -142,17 +147,17 @@ def _list_doubts(
 ) -> list[str]:
     """List the reasons not to rely on the verdict alone."""
     doubts = []
-    has_cause = judgement.first_cause is not None
     backup_change = find_backup_change(judgement.findings)
     loss_findings = find_signs_of_loss(judgement.findings)
     # A backup that fails its own checksums is a sign of loss too, but gets its own text below.
-    if not has_cause and judgement.data_may_be_missing and loss_findings != [backup_change]:
+    is_only_possible = judgement.verdict != judgement.startup_verdict
+    if is_only_possible and loss_findings != [backup_change]:
         loss = next((finding for finding in loss_findings if finding is not backup_change), None)
         detail = f": {loss.code} in {loss.path}".removesuffix(" in ") if loss else ""
         doubts.append(f"data may be missing{detail}")
     if backup_change:
         doubts.append(f"the backup has changed: {backup_change.code} in {backup_change.path}")
-    if not has_cause and judgement.holds_nothing:
+    if judgement.first_cause is None and judgement.holds_nothing:
         doubts.append("empty: no manifest and no topics")
     if exported and exported.unreadable_reason:
         doubts.append(f"the export is incomplete: {exported.unreadable_reason}")

@@ -76,7 +76,7 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = read_headline(connection, build["verdict"])
+    word, sentence = read_headline(connection)
     is_partial = coverage_of(connection) is not None
     assessment = read_assessment(connection)
     release = read_release(connection)
@@ -194,7 +194,7 @@ def summarize_database(connection: SqlConnection) -> JsonObject:
     build = fetch_one(connection, "select log_dir, verdict from build")
     if build is None:
         raise LookupError("the table build is empty")
-    return build | {"word": read_headline(connection, build["verdict"])[0]}
+    return build | {"word": read_headline(connection)[0]}
 
 
 def list_queries(connection: SqlConnection) -> list[JsonObject]:

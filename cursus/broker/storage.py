@@ -66,6 +66,7 @@ from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_files import take_lock
 from cursus.storage.log.partition_log import LogContext
 from cursus.storage.log.retention import RetentionResult, read_segment
+from cursus.storage.log.start_file import StartFile
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.journal_store import JournalStore
 from cursus.storage.metadata.manifest_store import ManifestStore
@@ -240,6 +241,12 @@ class Storage:
         self._repairer.apply_changes(plan.openings)
         if self.settings.log.log_record_checksums:
             add_slots_of_commits(files, self.log_dir, plan)
+        for key, log in state.logs.items():
+            checked = plan.partitions[key].log if key in plan.partitions else None
+            stored = checked.start_record if checked else None
+            if stored != log.start_record and (stored or log.bases != (0,)):
+                file = StartFile(files, self.log_dir, log, self.machine.now_ns)
+                file.refresh(log.bases[0], log.next_offset, is_durable=False)
         self.active_logs = _read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,

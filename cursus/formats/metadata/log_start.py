@@ -10,6 +10,7 @@ The removals cover all offsets below the recorded start, in order. The checksum 
 changed digit would invent a loss, or hide one. Upstream Cursus has no such file.
 """
 
+from collections.abc import Iterable
 from datetime import datetime
 from itertools import pairwise
 from typing import Annotated, Final, Literal
@@ -20,6 +21,8 @@ from cursus.formats.crc32c import crc32c
 
 #: Enough for thousands of removals. A longer file is invalid.
 MAX_BYTES: Final = 1 << 20
+#: Beyond this number of removals, the oldest ones by retention are merged.
+_MAX_REMOVALS: Final = 32
 #: ``lost`` offsets were gone before retention reached them, and an operator can accept that.
 #: ``unknown`` ones were gone before the first record, as in the storage of an earlier release.
 Cause = Literal["retention", "lost", "accepted_loss", "unknown"]
@@ -29,7 +32,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True):
     """The offsets from ``first`` to before ``end``, which are gone for one cause.
 
     For retention, ``removed_at`` is the time of the last pass, and ``limit`` the one that the
-    segments exceeded. For other causes, the time says when a broker found the offsets missing.
+    segments exceeded, or ``None`` if removals with different limits were merged. For other
+    causes, the time says when a broker found the offsets missing.
     """
 
     first: int
@@ -64,6 +68,24 @@ class StartRecord(msgspec.Struct, frozen=True, kw_only=True):
             for it in self.removals
             if it.first < offset
         )
+
+    def extend(self, later: Iterable[Removal]) -> StartRecord:
+        """Return the record with later removals. Only removals by retention are ever merged."""
+        removals = list(self.removals)
+        for item in later:
+            last = removals[-1] if removals else None
+            if last and last.cause == item.cause == "retention" and last.limit == item.limit:
+                item = msgspec.structs.replace(item, first=removals.pop().first)
+            removals.append(item)
+        index = 1
+        while len(removals) > max(index, _MAX_REMOVALS):
+            last, item = removals[index - 1 : index + 1]
+            if last.cause == item.cause == "retention":
+                removals[index] = msgspec.structs.replace(item, first=last.first, limit=None)
+                del removals[index - 1]
+            else:
+                index += 1
+        return msgspec.structs.replace(self, removals=tuple(removals))
 
 
 _DECODER: Final = msgspec.json.Decoder(StartRecord)

@@ -26,6 +26,7 @@ from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy, require_writable_times
+from cursus.formats.metadata.log_start import StartRecord
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import FrameEncoder, Record
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
@@ -62,6 +63,8 @@ class LogState:
     has_unsaved_producers: bool = field(default=False, compare=False)
     #: The records that do not match their checksums.
     changed_offsets: frozenset[int] = frozenset()
+    #: What the start record should say. The file may be missing, or say something else.
+    start_record: StartRecord = field(default=StartRecord(lifecycle_epoch=1), compare=False)
 
     @classmethod
     def of(
@@ -70,6 +73,7 @@ class LogState:
         hwm: int | None,
         producers: dict[str, ProducerEntry],
         checkpoint: ProducerCheckpoint | None = None,
+        lifecycle_epoch: int = 1,
     ) -> LogState:
         """Create the state of a log after its torn tail has been removed."""
         active = log.segments[-1]
@@ -101,6 +105,7 @@ class LogState:
             producers=producers,
             forgotten_producers=forgotten,
             has_unsaved_producers=has_unsaved,
+            start_record=StartRecord(lifecycle_epoch=lifecycle_epoch, removals=log.removals),
         )
 
     @property

@@ -55,7 +55,13 @@ from cursus.storage.log.compaction import (
     replace_segment,
 )
 from cursus.storage.log.read import NO_ENDS, Extent, SegmentEnd, is_resized, size_below_offset
-from cursus.storage.log.retention import RetentionResult, read_segment, read_segments, retain
+from cursus.storage.log.retention import (
+    RetentionResult,
+    list_removals,
+    read_segment,
+    read_segments,
+    retain,
+)
 from cursus.storage.log.segment_files import (
     ActiveSegment,
     IndexSizes,
@@ -65,6 +71,7 @@ from cursus.storage.log.segment_files import (
     open_segment,
 )
 from cursus.storage.log.segment_listing import SegmentListing
+from cursus.storage.log.start_file import StartFile
 from cursus.storage.log.truncation import drop_tail
 from cursus.storage.log_settings import LogSettings
 
@@ -150,6 +157,7 @@ class PartitionFiles:
         self._space = rescuer.space
         self._open_file_to_change = partial(open_to_change, space=self._space)
         self._checksums = ChecksumWriter(fs, paths, self._space)
+        self.start_file = StartFile(fs, paths.log_dir, state, clock)
         self._guard = FileGuard(rescuer, paths.log(self._bases[-1]), state.size, self._leave_traces)
         #: The guards of the active log, and of other files that the same queue writes.
         self.guards = [self._guard]
@@ -404,6 +412,8 @@ class PartitionFiles:
         self._sync_log(old)
         self._checksums.close()
         old.index.fsync()
+        # From now on, the log can lose its first segment and still have another.
+        self.start_file.refresh(self._bases[0], self._next)
         if self._roll_unfinished:
             discard(self.fs, self.paths.log(base))
         self._roll_unfinished = True
@@ -444,17 +454,20 @@ class PartitionFiles:
     def _leave_traces(self) -> None:
         """Let the startup check see which offsets were lost with the active log, and before it.
 
-        The checkpoint may lag, so that a start would reuse offsets. And if the indexes are gone
-        too, the loss of the oldest segments would look like retention.
+        The checkpoint may lag, so that a start would reuse offsets. And the start record may be
+        gone too, so that the loss of the oldest segments would have an unknown cause.
         """
         fs, paths = self.fs, self.paths
         self.missing_at_loss = self.list_missing()
         if not self._synced_next:
             return
-        for base in self._bases:
-            if fs.status(paths.log(base)) is None and fs.status(paths.index(base)) is None:
-                fs.create(paths.index(base)).close()
+        self.refresh_start_record()
         write_hwm(fs, paths.log_dir, paths.topic, paths.partition, self._synced_next)
+
+    def refresh_start_record(self) -> None:
+        """Write the start record again if it is wrong. A log that has never rolled needs none."""
+        if self._bases != (0,):
+            self.start_file.refresh(self._bases[0], self._next)
 
     def retain(self, below: int) -> RetentionResult:
         """Run one retention pass.
@@ -471,9 +484,15 @@ class PartitionFiles:
             self._forget_segment,
             below=below,
             ends=self._ends,
+            announce=self._announce_removal,
         )
         self._forget_ends()
+        self.refresh_start_record()  # the pass may have ended early, or have freed a full disk
         return result
+
+    def _announce_removal(self, limits: Sequence[str], listing: SegmentListing) -> None:
+        extent = self.extent()
+        self.start_file.advance(list_removals(self.fs, self.paths, extent, limits, listing))
 
     def replace(self, rewritten: RewrittenSegment) -> str | None:
         """Replace a closed segment with its compacted copy. Return a warning, or ``None``."""

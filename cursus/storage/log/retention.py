@@ -17,15 +17,27 @@ file that permits gaps between its offsets.
 Source: docs/spec/segments.md, sections 2 and 12.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final
 
 from cursus import layout
+from cursus.formats.metadata.log_start import Removal
 from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
 from cursus.storage.disk.durable import FILE_MODE, FileSystem, discard
 from cursus.storage.disk.in_place import change_unshared_mode
-from cursus.storage.log.read import NO_ENDS, SegmentEnd, is_resized
+from cursus.storage.errors import ReadError
+from cursus.storage.log.read import (
+    NO_ENDS,
+    Extent,
+    SegmentEnd,
+    is_resized,
+    iter_from,
+    open_for_reading,
+)
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log_settings import LogSettings
@@ -64,11 +76,15 @@ def retain(
     *,
     below: int | None = None,
     ends: Mapping[int, SegmentEnd] = NO_ENDS,
+    announce: Callable[[Sequence[str], SegmentListing], None] = lambda _limits, _listing: None,
 ) -> RetentionResult:
     """Run one pass over ``bases``, which are in ascending order. The last segment is active.
 
     ``on_removed`` is called with the base offset of each segment that is removed from the log. Only
     segments whose base offset is lower than ``below`` can be removed. ``ends`` is as in ``Extent``.
+
+    ``announce`` first gets the exceeded limit of each segment that will go. If it raises
+    ``OSError``, none does.
     """
     if not has_retention(settings, paths.topic):
         return RetentionResult(skipped_reason="policy_disabled")
@@ -88,9 +104,13 @@ def retain(
         segments = read_segments(fs, paths, bases, now_ns, ends)
         # The name of the exceeded limit for each segment that must go, oldest first.
         limits = find_exceeded_limits(settings, paths.topic, segments, now_ns)
+        if below is not None:
+            del limits[bisect_left(bases, below) :]
+        if limits:
+            announce(limits, listing)
         for number, base in enumerate(bases[:-1]):
             _make_read_only(fs, paths, base)  # also for the closed segments that remain
-            if number < len(limits) and (below is None or base < below):
+            if number < len(limits):
                 markers = listing.find_markers(base)
                 lost = listing.find_index_bases(bases[number - 1] + 1 if number else 0, base)
                 remove_segment(fs, paths, base, note_removal, markers, lost)
@@ -103,6 +123,49 @@ def retain(
         removed_bytes=sum(segment.size for segment in segments[:count]),
         limits=tuple(sorted(set(limits[:count]))),
     )
+
+
+def list_removals(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    extent: Extent,
+    limits: Sequence[str],
+    listing: SegmentListing,
+) -> Iterator[Removal]:
+    """Say which offsets of the first segments expire by these limits, and which are lost before."""
+    for limit, (base, end) in zip(limits, pairwise(extent.bases), strict=False):
+        first_lost = _find_first_loss(fs, paths, extent, base, end, listing)
+        if base < first_lost:
+            yield Removal(base, first_lost, "retention", limit=limit)
+        if first_lost < end:
+            yield Removal(first_lost, end, "lost")
+
+
+def _find_first_loss(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    extent: Extent,
+    base: int,
+    end: int,
+    listing: SegmentListing,
+) -> int:
+    """Return where records are missing from ``base`` on, or else ``end``, the next base offset."""
+    status, known = fs.status(paths.log(base)), extent.ends.get(base)
+    if known is None:
+        return end if status else base
+    if known.size and status is None:
+        return base
+    if status is not None and status.size != known.size:
+        reached = base
+        with suppress(ReadError), open_for_reading(fs, paths, base) as segment:
+            for frame in iter_from(segment, extent, base):
+                reached = frame.record.offset + 1
+        if reached < known.offset:
+            return reached
+    if base not in extent.compacted_bases:
+        return min(known.offset, end)
+    # Compaction leaves gaps too, but no files of a segment without its log.
+    return min(listing.find_lost_bases(max(known.offset, base + 1), end), default=end)
 
 
 def remove_segment(

@@ -47,6 +47,15 @@ class SegmentListing:
         files = (self._classify(it) for it in names if it not in skipped)
         return [it.base or 0 for it in files if it.kind is FileKind.SEGMENT_INDEX]
 
+    def find_lost_bases(self, start: int, end: int) -> set[int]:
+        """Return the bases that have an index or had records, in a range without any segment."""
+        low, high = (layout.segment_index(self._paths.partition, base) for base in (start, end))
+        files = [self._classify(name) for name in self._find_between(low, high)]
+        markers = [it for it in files if it.kind is FileKind.COMPACTION_MARKER]
+        emptied = {it.base for it in markers if it.number == 0}
+        bases = {it.base or 0 for it in markers if it.base not in emptied}
+        return bases.union(self.find_index_bases(start, end))
+
     def _find_with_suffix(self, name: str) -> list[str]:
         return self._find_between(f"{name}.", f"{name}/")  # "/" is the character after "."
 

@@ -27,7 +27,7 @@ from cursus import __version__
 from cursus.catalogue.findings import FormatError
 from cursus.console.display import safe_text
 from cursus.console.progress_bar import show_on_terminal
-from cursus.evidence.backup_validation import BackupReport, backup_document, validate_backup
+from cursus.evidence.backup_validation import BackupReport, backup_document, validate_whole_backup
 from cursus.evidence.confirm import Concern, confirmed_report
 from cursus.evidence.detect import require_log_directory
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
@@ -244,7 +244,7 @@ def _backup_validate(arguments: Arguments) -> int:
         _, message = result.problem
         return [Concern(path="", code=message)]
 
-    report = _create_report(arguments.values["log-dir"], validate_backup, list_concerns)
+    report = _create_report(arguments.values["log-dir"], validate_whole_backup, list_concerns)
     _print_json(backup_document(report))
     if report.problem is None:
         _tell_terminal(

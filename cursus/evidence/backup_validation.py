@@ -2,7 +2,7 @@
 
 A backup is *ready* if all of this is true:
 
-* It matches its checksum list, if it has one.
+* It matches its checksum list. It needs one if it has ``.crc`` files, which upstream's lack.
 * The inventory has no problems, every declared topic has a directory with all of its partitions,
   no other directory has logs, and every frame of the transaction journal is readable.
 * A broker would start on it, and nothing suggests that data is missing.
@@ -88,6 +88,19 @@ def validate_backup(
         problem or _find_startup_problem(plan or startup.plan(evidence)),
         has_checksums=evidence.get(layout.CHECKSUM_LIST) is not None,
     )
+
+
+def validate_whole_backup(evidence: Evidence) -> BackupReport:
+    """Check a backup, and also require the proof that it has lost no file since it was made."""
+    report = validate_backup(evidence)
+    is_ours = any(entry.kind is layout.FileKind.SEGMENT_CHECKSUMS for entry in evidence.entries)
+    if report.problem or report.has_checksums or not is_ours:
+        return report
+    text = (
+        f"{layout.CHECKSUM_LIST} is missing, so other files may be missing too. A volume snapshot "
+        "or a plain copy has no such list, so check that with `inspect-db verdict`"
+    )
+    return replace(report, problem=("checksum_list_missing", text))
 
 
 def _reuse_scans(plan: Plan, evidence: Evidence) -> ScanSegment:

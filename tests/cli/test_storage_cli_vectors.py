@@ -528,7 +528,7 @@ def test_an_incomplete_backup_is_not(
     assert json.loads(out)["ready"] is False
     assert is_one_error_line(err)
     with LogDirectory.at(str(log_dir)) as evidence:
-        problem = cli.validate_backup(evidence).problem
+        problem = cli.validate_whole_backup(evidence).problem
     assert problem is not None
     assert problem[0] == code
 

@@ -13,9 +13,10 @@ from typing import Final
 from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.live.directory import CopyInUseError
-from cursus.backup.live.health import is_stale, read_losses, record_interval
-from cursus.backup.live.rules import DamagedMarkersError, RefusedError, format_losses, is_topic_path
+from cursus.backup.live.health import is_stale, record_interval
+from cursus.backup.live.rules import DamagedMarkersError, RefusedError, is_topic_path
 from cursus.backup.live.update import LiveCopy
+from cursus.backup.series import live_losses
 from cursus.backup.series.request import Request
 from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import describe_os_error
@@ -24,6 +25,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import recognise
 from cursus.evidence.live_copy import BACKUP, CURRENT, NAME_IN_SERIES, read_update_time
+from cursus.evidence.refusal import format_losses, read_losses
 from cursus.formats import timestamps
 from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
@@ -40,8 +42,6 @@ _RETRY_SECONDS: Final = 5
 _REFUSAL_PAUSE_FACTOR: Final = 10
 _MAX_REFUSAL_PAUSE_SECONDS: Final = 3600
 _MAX_COMMANDS: Final = 100
-#: A nightly run waits this long for the disk of the copy.
-HUNG_SECONDS = 60.0
 
 
 def run_updates(
@@ -133,13 +133,9 @@ def _advise_on_markers(copy: LiveCopy, markers: Sequence[str]) -> Iterator[str]:
         yield "The next update will name the other markers."
 
 
-def _advise_on_refusal(
-    log_dir: str, path: Path, config: str | None = None, *, has_verdict: bool = False
-) -> Iterator[str]:
+def _advise_on_refusal(log_dir: str, path: Path, *, has_verdict: bool = False) -> Iterator[str]:
     verdict = f"inspect-db verdict {quote(log_dir)}"
     check = "Check the log directory, with the broker's --config if it has one"
-    if config:  # without it, the loss of the oldest segments passes for retention
-        check, verdict = "Check the log directory with", f"{verdict} --config {quote(config)}"
     if not (when := _format_update_time(path)):
         yield f"{check}: {verdict}"
         return
@@ -147,11 +143,7 @@ def _advise_on_refusal(
     if not has_verdict:
         yield f"{check}: {verdict} --fill-from {quote(str(path / CURRENT / BACKUP))}"
     if _has_lost_topic(path):
-        yield (
-            "Do not delete the topic, because its groups would lose their offsets. If you already "
-            'have, the verdict finds no damage: follow "Restore a deleted topic" in '
-            "docs/runbook.md, with this copy as the backup."
-        )
+        yield "Do not delete the topic, because its groups would lose their offsets."
     yield (
         "After `cursus repair`, the updates go on by themselves. If they are still refused then, "
         "or if you recover the log directory or accept it as it is, begin a new copy in an empty "
@@ -160,7 +152,7 @@ def _advise_on_refusal(
 
 
 def _has_lost_topic(path: Path) -> bool:
-    with suppress(OSError, BackupError):  # the next update reports these
+    with suppress(OSError):  # the next update reports this
         return any(map(is_topic_path, read_losses(path)))
     return False
 
@@ -208,11 +200,10 @@ def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list
     path = Path(request.folder, NAME_IN_SERIES)
     if not os.path.lexists(path):
         return []
-    # The copy has a disk of its own. If that hangs, the run must end, or no later one would start.
     try:
         with explain_thread_limit(BackupError):
             lines = call_in_background(lambda: list(_describe_health(request, path, has_verdict)))
-            return lines.result(HUNG_SECONDS)
+            return lines.result(live_losses.HUNG_SECONDS)
     except TimeoutError:
         cause = "its disk does not respond"
     except OSError as error:
@@ -229,8 +220,7 @@ def _describe_health(request: Request, path: Path, has_verdict: bool) -> Iterato
         return
     if losses := read_losses(path):
         yield f"{subject} refuses to follow the log directory: {format_losses(losses)}"
-        config = request.config_file if request.has_complete_config_file() else None
-        yield from _advise_on_refusal(log_dir, path, config, has_verdict=has_verdict)
+        yield from _advise_on_refusal(log_dir, path, has_verdict=has_verdict)
     elif is_stale(path):
         if when := _format_update_time(path):
             yield f"{subject} is stale: its last update was at {when}"

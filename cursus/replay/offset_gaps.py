@@ -97,13 +97,13 @@ def _list_lost_ranges(log: CheckedLog, findings: Sequence[Finding]) -> Iterator[
         is_dense = scan.end == "clean" and not scan.segment.gaps_allowed
         if is_dense and scan.expected_next < following.segment.base:
             yield scan.expected_next, following.segment.base - 1
+    # A gap keeps its offsets when retention passes it, so it stays accepted.
+    yield from ((it.first, it.end - 1) for it in log.removals if it.cause == "lost")
     for item in findings:
-        if item.code == "log_head_missing":
-            yield 0, log.log_start - 1
-        elif item.code in REMNANT_CODES:
+        if item.code in REMNANT_CODES:
             base = _parse_base_offset(item)
-            if base < log.log_start:
-                yield base, log.log_start - 1
+            if removal := next((it for it in log.removals if base < it.end), None):
+                yield base, removal.end - 1
             elif log.active and base < log.active.segment.base:
                 # Between compacted segments, nothing shows where the lost one ended. The base of
                 # the next one would rise whenever compaction removes an emptied segment.

@@ -98,6 +98,7 @@ def _assess(
 
 def _to_json(result: Judgement) -> dict[str, Any]:
     return verdict.verdict_json(result) | {
+        "startup_verdict": result.startup_verdict,
         "behind_backup": result.behind_copy,
         "removed_topics": result.scrub.removed_topics,
         "verified_backups": result.scrub.verified_backups,
@@ -155,7 +156,7 @@ def _drop_impact_of_gaps(result: Judgement, gaps: Sequence[OffsetGap]) -> Judgem
     partitions = {(gap.topic, gap.partition) for gap in gaps}
     # Recoverable records can be new losses. But before the repair of a torn tail, no backup is good
     # anyway, so they can wait for the next run.
-    counted = () if result.verdict == "starts_with_repairs" else ("recoverable",)
+    counted = () if result.startup_verdict == "starts_with_repairs" else ("recoverable",)
     rows = (
         row
         for row in assessment.impact

@@ -14,7 +14,6 @@ from cursus.backup.series.request import Request
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.live_copy import find_copy_in_series
 from cursus.formats.recovery.series_names import Grade, Member, format_time
-from cursus.settings.table import ConfigError
 
 
 def advise_on_space(folder: Path) -> Iterator[str]:
@@ -35,14 +34,15 @@ class Adviser:
     settings: Mapping[str, Any] | None
     references: Sequence[Member]
 
-    def advise_on_damage(
-        self, earlier: Sequence[Member], results: Sequence[Check], *, lacks_records: bool
-    ) -> Iterator[str]:
+    def advise_on_damage(self, results: Sequence[Check], *, lacks_records: bool) -> Iterator[str]:
         """Yield the verdicts to run after a suspect backup, and how the failures end."""
-        sources = decisions.choose_sources(earlier, self.references)
         # Only the live copy has the originals of the records since the last night.
         live_copy = find_copy_in_series(self.folder.path)
-        yield from self._format_commands(self.folder.locate(sources), live_copy).select(
+        last_good = [*self.folder.locate(self.references), *filter(None, [live_copy])]
+        commands = report.Commands(
+            self._format_verdict([self.folder.path]), self._format_verdict(last_good)
+        )
+        yield from commands.select(
             lacks_records=lacks_records or any(check.lacks_records for check in results),
             has_changes=any(check.changed for check in results),
         )
@@ -52,7 +52,7 @@ class Adviser:
         """Say how, and for how long, a deleted topic can be restored."""
         keep, command = self.request.find_limit(), None
         if keep != 1 or not is_deleting:
-            command = self._format_commands(self.folder.locate(self.references)).for_missing
+            command = self._format_verdict(self.folder.locate(self.references))
         return report.format_way_back(keep, command)
 
     def advise_on_old_series(self, new: Member, sources: Sequence[Member]) -> Iterator[str]:
@@ -66,7 +66,10 @@ class Adviser:
             if with_new and with_new.has_superseded:
                 found = with_new
                 paths.append(self.folder.path / format_time(new.time))
-        return report.format_restorable(found, self._format_commands(paths))
+        names = {item.name for item in self.references}
+        last_good = [path for path in paths if path.name in names] or paths[:1]
+        commands = report.Commands(self._format_verdict(paths), self._format_verdict(last_good))
+        return report.format_restorable(found, commands)
 
     def count_restorable(self, members: Sequence[Member]) -> Restorable | None:
         """Count what a recovery with these backups could bring back. ``None`` means unknown."""
@@ -74,25 +77,6 @@ class Adviser:
             return None
         return checks.count_restorable(self.settings, self.folder.locate(members))
 
-    def _are_settings_in_file(self) -> bool:
-        """Does the configuration file alone give the settings that the checks have used?"""
-        with suppress(ConfigError):  # the file may have become invalid since
-            request = self.request
-            return request.has_complete_config_file() and request.load_settings() == self.settings
-        return False
-
-    def _format_commands(
-        self, sources: Sequence[Path], live_copy: Path | None = None
-    ) -> report.Commands:
-        """Format the verdicts to run, for backups that have these paths by then."""
-        log_dir, config = self.request.log_dir, self.request.config_file
-        # The inspector reads only a file. It ignores variables, and does not ask the broker.
-        if self.settings and not self._are_settings_in_file():
-            config = str(self.folder.write_settings(self.settings))
-        names = {item.name for item in self.references}
-        references = [path for path in sources if path.name in names] or sources[:1]
-        newest = [live_copy] if live_copy else []
-        return report.Commands(
-            report.format_verdict_command(log_dir, config, [*sources, *newest]),
-            report.format_verdict_command(log_dir, config, [*references, *newest]),
-        )
+    def _format_verdict(self, copies: Sequence[Path]) -> str:
+        config = self.request.find_config_for_verdict()
+        return report.format_verdict_command(self.request.log_dir, config, copies)

@@ -169,13 +169,6 @@ def restores_more(old: Restorable | None, new: Restorable | None) -> bool:
     return old.records > new.records or old.changed > new.changed or old.has_more > new.has_more
 
 
-def choose_sources(earlier: Sequence[Member], references: Sequence[Member]) -> list[Member]:
-    """Return the backups that can have missing records: the last good one, and all others since."""
-    since = min((item.time for item in references), default=0)
-    unchecked = [item for item in select(earlier, Grade.UNCHECKED) if item.time > since]
-    return [*references, *sorted([*unchecked, *select(earlier, Grade.SUSPECT)])]
-
-
 def select(members: Sequence[Member], grade: Grade) -> list[Member]:
     """Return the series' own backups of one grade."""
     return [item for item in members if item.grade is grade and not item.is_foreign]

@@ -4,7 +4,6 @@ Beside the backups, the folder has::
 
     last-run.json              the result of the last run; see ``status``
     series.json                see :class:`SeriesState`
-    broker-settings.yaml       the settings for the printed commands, unless a file has them all
     being-deleted/             a backup while it is deleted, so that no half passes for a backup
     series-2030-01-31T030000Z/ the backups of an earlier series, which are never deleted
 
@@ -13,18 +12,16 @@ All methods can raise ``OSError``.
 
 import errno
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
-import yaml
 
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
-from cursus.backup.series.retention import Limits
 from cursus.backup.series.status import RECORD_NAME, RunRecord
 from cursus.formats.recovery.series_names import (
     BEING_DELETED,
@@ -43,7 +40,6 @@ from cursus.replay.offset_gaps import OffsetGap
 from cursus.storage.disk.durable import Durable, discard
 from cursus.storage.errors import reason
 
-SETTINGS_NAME: Final = "broker-settings.yaml"
 _MAX_STATE_BYTES: Final = 1 << 26
 #: The record says nothing about the data, and the broker must read it even if root owns the folder.
 _RECORD_MODE: Final = 0o644
@@ -73,13 +69,8 @@ class SeriesState(msgspec.Struct, frozen=True):
     #: The suspect backups that do not make later ones suspect: see ``decisions.is_keepable`` and
     #: ``checks.is_repaired``.
     keepable: tuple[str, ...] = ()
-    #: The broker's retention by the name of each good backup.
-    retention: dict[str, Limits] = msgspec.field(default_factory=dict)
-
-    @property
-    def own_names(self) -> set[str]:
-        """The names of the good backups that a run is known to have made."""
-        return {*self.last_good, *self.retention}
+    #: The identity of the live copy at the last good backup; see ``live_losses``.
+    live_copy: str = ""
 
 
 class SeriesFolder:
@@ -129,15 +120,6 @@ class SeriesFolder:
                 file.truncate(0)
                 self._attributes.set_owner(path)
             raise
-
-    def write_settings(self, settings: Mapping[str, Any]) -> Path:
-        """Save the broker's settings as a configuration file, and return its path."""
-        comment = (
-            "# The broker's settings without its users, for the commands that `cursus backup`\n"
-            "# has printed. No broker reads this file.\n"
-        )
-        self._write(SETTINGS_NAME, (comment + yaml.safe_dump(dict(settings))).encode())
-        return self.path / SETTINGS_NAME
 
     # -- the state, and a new series -----------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Format what a run of a series prints. Each line is one entry in the log of a service."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -43,7 +43,7 @@ def format_verdict_command(log_dir: str, config: str | None, backups: Sequence[P
     """Return the command that prints the recovery steps."""
     options = [f"--config {quote(config)}"] if config else []
     options += (f"--fill-from {quote(str(path))}" for path in backups)
-    return " ".join(["inspect-db verdict", quote(log_dir), "--strict", *options])
+    return " ".join(["inspect-db verdict", quote(log_dir), *options])
 
 
 def format_success(
@@ -107,20 +107,6 @@ def format_way_back(keep: int | None, command: str | None) -> Iterator[str]:
         yield f"The last good backup with their records is deleted {when}."
     yield 'If that was a mistake, follow "Restore a deleted topic" in the runbook.'
     yield f"To see what the backup has, and how to save it, run: {command}"
-
-
-def format_excess(key: str, actual: int, configured: int) -> str:
-    """Say that the broker keeps less than the settings of the command ask for."""
-    return (
-        f"The broker runs with {key}: {actual}, but the settings have {configured}, so what it "
-        "deletes earlier counts as lost. Correct the value that is wrong."
-    )
-
-
-def format_raised_limits(earlier: Mapping[str, int]) -> str:
-    """Say that a comparison has assumed a retention which is no longer set."""
-    limits = " and ".join(f"{key}: {value}" for key, value in earlier.items())
-    return f"The retention was raised, so this comparison has still assumed {limits}."
 
 
 def format_space_advice(good: Sequence[Member]) -> str:

@@ -1,6 +1,5 @@
 """The arguments of one run of a series, and the broker's settings that follow from them."""
 
-import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -9,15 +8,9 @@ from typing import Any, Final
 from cursus.console.shell import quote
 from cursus.replay.startup_config import STARTUP_KEYS
 from cursus.settings.load import LoadedConfig, load_to_predict
-from cursus.settings.table import EVERY_INTERFACE, RETENTION_KEYS, SETTINGS, ConfigError
+from cursus.settings.table import EVERY_INTERFACE, SETTINGS, ConfigError
 
-#: No check needs these settings, and the users have secret tokens.
-_OMITTED_KEYS: Final = ("sasl_users", "static_consumer_groups", "backup_series_dir")
-#: A mistake in one of these settings leaves a backup unchecked. Any other only gets a warning.
-_USED_KEYS: Final = (*STARTUP_KEYS, *RETENTION_KEYS)
 _HOST_VARIABLE: Final = SETTINGS["host"].variable
-#: A container gets these as variables, and they change no verdict.
-_ACCESS_KEYS: Final = ("host", "monitoring_host", "enable_sasl")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +34,7 @@ class Request:
         return int(text)
 
     def load_settings(self) -> dict[str, Any]:
-        """Return the settings that the file and the variables set. Raises ``ConfigError``."""
+        """Return the settings on which a broker's startup depends. Raises ``ConfigError``."""
         return _select_settings(self._load()) | {"log_dir": self.log_dir}
 
     def list_warnings(self) -> tuple[str, ...]:
@@ -50,15 +43,13 @@ class Request:
             return self._load().warnings
         return ()
 
-    def has_complete_config_file(self) -> bool:
-        """Does a verdict accept the configuration file, and get the same settings from it alone?"""
-        try:
+    def find_config_for_verdict(self) -> str | None:
+        """Return the configuration file, if a verdict can use it. A verdict reads no variables."""
+        with suppress(ConfigError):
             from_file = _select_settings(load_to_predict(self.config_file, strict=True))
-            in_use = self.load_settings()
-        except ConfigError:
-            return False
-        keys = (from_file.keys() | in_use.keys()).difference(_ACCESS_KEYS)
-        return all(from_file.get(key) == in_use.get(key) for key in keys)
+            if from_file == _select_settings(self._load()):
+                return self.config_file
+        return None
 
     def format_new_series_command(self) -> str:
         """Return the command that begins a new series in this folder."""
@@ -72,13 +63,9 @@ class Request:
         # The image sets this, also for a repair shell that has none of the broker's logins.
         if variables.get(_HOST_VARIABLE) in EVERY_INTERFACE:
             del variables[_HOST_VARIABLE]
-        return load_to_predict(self.config_file, variables, uses=_USED_KEYS)
+        # A mistake in one of these leaves a backup unchecked. Any other only gets a warning.
+        return load_to_predict(self.config_file, variables, uses=STARTUP_KEYS)
 
 
 def _select_settings(loaded: LoadedConfig) -> dict[str, Any]:
-    settings = {key: it for key, it in loaded.explicit.items() if key not in _OMITTED_KEYS}
-    if loaded.problems:  # the verdicts that a run prints must accept these settings
-        settings = {key: it for key, it in settings.items() if key in _USED_KEYS}
-    if "log_dir" in settings:
-        settings["log_dir"] = os.path.normpath(settings["log_dir"])
-    return settings
+    return {key: it for key, it in loaded.explicit.items() if key in STARTUP_KEYS}

@@ -175,6 +175,8 @@ def detect_file_kind(path: Path) -> tuple[FileKind, layout.ParsedName]:
             kind = FileKind.SEGMENT_LOG
         if kind in DECODED_KINDS:
             return kind, classified
+        if kind is FileKind.START_RECORD:
+            raise DumpError(f"{path} needs no decoding, because its first line is JSON")
         if kind is FileKind.SEGMENT_CHECKSUMS:
             raise DumpError(
                 f"{path} has only the checksums of a segment. To see which records do not match "

@@ -68,7 +68,7 @@ _MAX_MEASUREMENTS: Final = 200
 _RESERVED_DESCRIPTORS: Final = 256
 _MAX_HELD_FILES: Final = 1 << 18
 #: These come and go several times a second, and nothing depends on them.
-_CHECKPOINT_TEMPS: Final = {FileKind.HWM_TEMP, FileKind.PRODUCERS_TEMP}
+_CHECKPOINT_TEMPS: Final = {FileKind.HWM_TEMP, FileKind.PRODUCERS_TEMP, FileKind.START_RECORD_TEMP}
 
 
 @dataclass(slots=True)

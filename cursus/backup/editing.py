@@ -40,6 +40,9 @@ def lock_and_open(log_dir: str, owner: os.stat_result) -> Iterator[LogDirectory]
 
 def locate_temporary(path: str) -> str:
     """Return where the new content of a file is written. A broker removes that when it starts."""
+    name = layout.classify(("topic", os.path.basename(path)), directory=False)
+    if name.kind is layout.FileKind.START_RECORD:
+        return layout.temporary_file_name(path)
     return layout.compacting_file_name(path)
 
 

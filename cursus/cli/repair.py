@@ -9,11 +9,10 @@ import click
 
 from cursus.backup.editing import EditError
 from cursus.backup.repair import report
-from cursus.backup.repair.run import Request, run_repair
+from cursus.backup.repair.run import NEEDS_ARCHIVE, Request, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
 from cursus.cli.help_layout import Command
-from cursus.cli.option_rules import needs
 from cursus.cli.output import print_error, print_message, print_sentences
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
@@ -49,13 +48,18 @@ _AFTER_INTERRUPTION: Final = (
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
 )
-@needs("--execute", "--archive", reason="a directory for the damaged logs")
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Give up the lost records before the start of each log, which ends their alarm.",
+)
 def repair(
     log_dir: str | None,
     sources: Sequence[str],
     archive: str | None,
     config: str | None,
     execute: bool,
+    accept_loss: bool,
 ) -> None:
     """Put the originals of damaged records back from a copy, and keep all offsets.
 
@@ -78,7 +82,7 @@ def repair(
       3  The same, but gaps remain. The output names them.
       1  No repair is possible, or the command has failed.
     """
-    request = _build_request(log_dir, sources, archive, config, execute)
+    request = _build_request(log_dir, sources, archive, config, execute, accept_loss)
     show_on_terminal()
     try:
         result = run_repair(request)
@@ -100,7 +104,7 @@ def repair(
         print_sentences(report.format_refusal(request, result))
         sys.exit(_FAILED)
     print_sentences(report.format_result(request, result))
-    if result.repair.gaps:
+    if result.gaps:
         sys.exit(_GAPS_REMAIN)
 
 
@@ -115,8 +119,11 @@ def _build_request(
     archive: str | None,
     config: str | None,
     execute: bool,
+    accept_loss: bool,
 ) -> Request:
     """Take the paths that the user has left out from the configuration file."""
+    if execute and archive is None and not accept_loss:
+        raise click.UsageError(NEEDS_ARCHIVE)
     settings: dict[str, Any] = {}
     if config is not None:
         uses = [*STARTUP_KEYS, "storage_min_free_bytes", "storage_min_free_percent"]
@@ -136,6 +143,6 @@ def _build_request(
         sources = [series]
     if log_dir is None:
         raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
-    if not sources:
+    if not (sources or accept_loss):
         raise click.UsageError("pass --from, or a --config that sets backup_series_dir")
-    return Request(log_dir, sources, archive, execute, config, settings)
+    return Request(log_dir, sources, archive, execute, config, settings, accept_loss)

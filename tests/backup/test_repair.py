@@ -196,6 +196,30 @@ def test_remaining_gaps_are_named_with_exit_code_3():
     assert repair()[0] == 0
 
 
+@pytest.mark.parametrize("lost", ["log", "*"], ids=["only the log", "all its files"])
+def test_an_accepted_loss_of_the_first_segment_is_no_alarm_but_the_next_one_is(lost):
+    def lose(log):
+        for path in log.parent.glob(f"{log.stem}.{lost}"):
+            path.unlink()
+
+    lose(FIRST)
+    assert_refused("LOSS CAN BE ACCEPTED", "--log-dir log --accept-loss", status=0)
+    status, said = repair("--log-dir log --accept-loss --execute")
+    assert (status, said[:14]) == (0, "LOSS ACCEPTED:")
+    assert "no more alarms: orders/0: offsets 0 to 9" in said
+    with open_storage():
+        pass
+    assert_refused("NOTHING TO REPAIR", "--log-dir log --accept-loss", status=0)
+    lose(SECOND)
+    assert_refused("alarms: orders/0: offsets 10 to 19", "--log-dir log --accept-loss", status=0)
+
+
+def test_no_loss_is_accepted_that_a_repair_can_undo():
+    FIRST.unlink()
+    assert_refused("needs --archive", f"{PREVIEW} --accept-loss --execute")
+    assert repair(f"{WHOLE} --accept-loss")[1].startswith("REPAIRED: put 10 records back")
+
+
 @pytest.mark.parametrize(("checkpoint", "warns"), [(30, False), (22, True)])
 def test_a_lost_end_after_a_kill_gets_a_warning(checkpoint, warns):
     Path("log/orders/partition_0.hwm").write_text(f"{checkpoint}\n")

@@ -12,6 +12,8 @@ from dataclasses import replace
 from itertools import count, zip_longest
 from typing import Final
 
+import msgspec
+
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.editing import EditError, locate_temporary, replace_file
@@ -22,11 +24,15 @@ from cursus.evidence.fs.read_buffer import read_exactly
 from cursus.evidence.repair.originals import RepairedLog
 from cursus.evidence.repair.plan import Repair
 from cursus.evidence.scan.vectorized import scan_segment
+from cursus.formats.metadata import log_start
+from cursus.formats.metadata.log_start import StartRecord
 from cursus.host.attributes import Attributes
 from cursus.host.mounts import nearest_existing
 from cursus.host.room import shares_free_space
 from cursus.replay.changed_records import ChangedRecords, open_checksums
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import ByteSource, Evidence
+from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import Durable, discard
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -67,6 +73,22 @@ def install_logs(disk: Durable, evidence: Evidence, repair: Repair, archive: str
             trees.sync_folders(disk, os.path.dirname(path))
     if not logs:  # an earlier run may have been interrupted just before its last sync
         trees.sync_folders(disk, evidence.log_dir, {topic for topic, _ in repair.plan.partitions})
+
+
+def accept_lost_start(disk: Durable, plan: Plan, key: PartitionKey) -> None:
+    """Note in a start record that the operator gives up the lost offsets before the log."""
+    log, folder = plan.partitions[key].log, os.path.join(plan.log_dir, key[0])
+    removals = tuple(
+        msgspec.structs.replace(it, cause="accepted_loss") if it.cause == "lost" else it
+        for it in log.removals
+    )
+    record = StartRecord(lifecycle_epoch=plan.find_lifecycle_epoch(key[0]), removals=removals)
+    path = os.path.join(folder, layout.start_file_name(key[1]))
+    model = os.lstat(os.path.join(plan.log_dir, layout.MANIFEST))
+    with replace_file(disk, path, model) as file:
+        file.append(log_start.encode(record))
+        file.fsync()
+    trees.sync_folders(disk, folder)
 
 
 def _list_chunks(file: ByteSource) -> Iterator[tuple[int, int]]:

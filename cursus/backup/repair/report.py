@@ -58,14 +58,18 @@ def format_result(request: Request, result: Result) -> Iterator[str]:
     yield from _list_rows(ranges)
     if is_done and any(log.had_file for log in logs):
         yield f"The archive {request.archive} has the logs as they were."
-    if repair.gaps:
+    if result.accepted:
+        yield f"These lost offsets {'now raise' if is_done else 'would raise'} no more alarms:"
+        yield from _list_rows(result.accepted)
+        yield "A backup may still have their records. To keep them, move it out of its series."
+    if result.gaps:
         yield "These offsets stay missing:"
-        yield from _list_rows(repair.gaps)
+        yield from _list_rows(result.gaps)
         yield (
             "A start can delete the checksums of missing records, so first try your other copies. "
             f"To see what the gaps mean, run: {_format_verdict(request, result)}"
         )
-    if not logs:
+    if not (logs or result.accepted):
         return
     for warning in repair.warn_of_unproven_ends():
         verdict = _format_verdict(request, result)
@@ -95,6 +99,9 @@ def format_result(request: Request, result: Result) -> Iterator[str]:
 def _format_headline(request: Request, result: Result, ranges: Sequence[RecordRange]) -> str:
     repair = result.repair
     if not ranges:
+        if result.accepted:
+            headline = "LOSS ACCEPTED" if request.execute else "LOSS CAN BE ACCEPTED"
+            return f"{headline}: no record comes back into {request.log_dir}, and all offsets stay."
         if repair.gaps:
             return f"NOT REPAIRED: no copy has what {request.log_dir} is missing."
         return f"NOTHING TO REPAIR: the startup check finds no damage in {request.log_dir}."
@@ -110,9 +117,13 @@ def _format_headline(request: Request, result: Result, ranges: Sequence[RecordRa
 def _format_next_step(request: Request, result: Result) -> str:
     if not request.execute:
         stop = "stop the broker, and " if result.repair.plan.in_use else ""
-        options = "--execute" if request.archive else "--archive NEW_DIR --execute"
+        options = (
+            "--execute"
+            if request.archive or not result.repair.originals.logs
+            else "--archive NEW_DIR --execute"
+        )
         return f"Nothing was changed. To do this, {stop}run the command again with {options}."
-    start = "If you accept the gaps, start" if result.repair.gaps else "Start"
+    start = "If you accept the gaps, start" if result.gaps else "Start"
     return f"{start} the broker. If a nightly backup has found the damage, then run it again."
 
 

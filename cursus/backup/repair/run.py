@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from cursus import layout
 from cursus.backup.editing import EditError, lock_and_open
@@ -21,6 +21,7 @@ from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import find_side, name_current_backup
 from cursus.evidence.repair.lost_records import ScannedLogs
+from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import find_passed_records
 from cursus.evidence.repair.plan import Repair, check_repair, find_originals
 from cursus.formats.recovery.salvage_report import PassedRange
@@ -29,6 +30,8 @@ from cursus.host.access import can_write_in
 from cursus.host.room import DiskSpace
 from cursus.replay.startup_config import StartupConfig
 from cursus.storage.disk.durable import Durable
+
+NEEDS_ARCHIVE: Final = "--execute needs --archive, a directory for the damaged logs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,7 @@ class Request:
     execute: bool = False
     config_file: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
+    accept_loss: bool = False
 
 
 @dataclass(slots=True)
@@ -57,6 +61,13 @@ class Result:
     stuck_copies: Sequence[str] = ()
     #: The free space is below the minimum with which a broker accepts writes.
     lacks_reserve: bool = False
+    #: The gaps before the start of a log, if the request accepts them.
+    accepted: Sequence[RecordRange] = ()
+
+    @property
+    def gaps(self) -> list[RecordRange]:
+        """The gaps that remain an alarm."""
+        return [it for it in self.repair.gaps if it not in self.accepted]
 
 
 def run_repair(request: Request, disk: Durable | None = None) -> Result:
@@ -95,9 +106,16 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
         install.require_space(evidence, originals.logs, archive)
         result.passed = find_passed_records(repair)
         result.stuck_copies = [it for it in paths if not can_follow_repair(it, repair)]
+        if request.accept_loss:
+            result.accepted = repair.list_lost_starts()
         if request.execute:
-            assert archive is not None, "the command requires an archive"
-            install.install_logs(disk or Durable(), evidence, repair, archive)
+            disk = disk or Durable()
+            if archive is not None:
+                install.install_logs(disk, evidence, repair, archive)
+            elif originals.logs:
+                raise EditError(f"a copy has some of the records, so {NEEDS_ARCHIVE}")
+            for key in dict.fromkeys(it.key for it in result.accepted):
+                install.accept_lost_start(disk, repair.plan, key)
             space = DiskSpace.measure(log_dir)
             result.lacks_reserve = not space.has_space_for(space.reserve(request.settings))
     return result

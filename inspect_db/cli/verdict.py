@@ -36,7 +36,9 @@ lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 )
 @options.same_topic_option
 @click.option(
-    "--strict", is_flag=True, help="Exit with 4 instead of 0 or 3 if data may be missing."
+    "--strict/--no-strict",
+    default=True,
+    help="With --no-strict, the exit code ignores a loss that a starting broker cannot prove.",
 )
 @options.config_option
 @options.as_of_option
@@ -67,14 +69,12 @@ def command(
     Exit codes:
       0  The broker starts and has nothing to repair.
       3  The broker repairs files and then starts.
-      4  The broker starts, but data is missing or a record is corrupt.
+      4  The broker starts, but data is or may be missing, or a record is
+         corrupt.
       5  The broker will not start.
       6  Undetermined: you have no permission to read a file, a file kept
          changing, or you have passed only reports.
       1  LOG_DIR is neither a log directory nor empty.
-
-    A monitor should use --strict, because the verdict STARTS, BUT DATA MAY BE MISSING also exits
-    with 0.
     """
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
@@ -104,7 +104,4 @@ def command(
                 click.echo(line)
             else:
                 print_lines([line])
-    status = verdict.EXIT_CODES[result.verdict]
-    if strict and result.data_may_be_missing:
-        return max(status, verdict.EXIT_CODES["starts_with_damage"])
-    return status
+    return verdict.EXIT_CODES[result.verdict if strict else result.startup_verdict]

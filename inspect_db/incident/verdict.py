@@ -10,7 +10,8 @@
 
 The JSON format is stable::
 
-    {"log_dir", "as_of", "verdict", "in_use", "release", "checked_records", "unchecked_records",
+    {"log_dir", "as_of", "verdict", "startup_verdict", "in_use", "release",
+     "checked_records", "unchecked_records",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
@@ -355,6 +356,7 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
         "log_dir": judgement.log_dir,
         "as_of": timestamps.format_rfc3339(judgement.as_of),
         "verdict": judgement.verdict,
+        "startup_verdict": judgement.startup_verdict,
         "in_use": judgement.in_use,
         "release": Release.of(judgement.findings).age,
         "checked_records": judgement.checked_records,
@@ -407,9 +409,7 @@ def format_page(judgement: Judgement, *, everything: bool = False) -> Iterator[s
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        headline = verdict_text.format_headline(
-            judgement, may_lack_data=judgement.data_may_be_missing
-        )
+        headline = verdict_text.format_headline(judgement)
         impact = text.summarize_impact(result) if result else ""
         # A headline reads "REFUSES: a broker does not start…". Repeat only its first part.
         yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
@@ -433,9 +433,7 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     # A lack of disk space comes even before the headline.
     yield from host_checks.announce_shortage(judgement.offers)
     is_brief = not everything and assessment is not None and text.has_full_procedure(assessment)
-    *opening, about_check = verdict_text.format_opening(
-        judgement, may_lack_data=judgement.data_may_be_missing, is_brief=is_brief
-    )
+    *opening, about_check = verdict_text.format_opening(judgement, is_brief=is_brief)
     yield from restoring.adapt_opening(opening, judgement.offers)
     if checked := judgement.checked_records:
         total = checked + (judgement.unchecked_records or 0)

@@ -116,12 +116,15 @@ def blame_running_broker(by_kind: FindingsByKind, plan: Plan) -> None:
 def drop_explained_differences(by_kind: FindingsByKind, plan: Plan) -> None:
     """Drop the ``different_times`` findings that a damaged or shortened part explains."""
     faulty_parts = collect_suspects(_select_losses(by_kind), plan)
-    by_kind["different_times"] = [
-        item
-        for item in by_kind["different_times"]
-        if item.code == LIVE_ARCHIVE
-        or not have_common_part(find_suspects(item, plan), faulty_parts)
-    ]
+    whole_logs = {key for key, it in plan.partitions.items() if it.log.has_full_history}
+
+    def is_explained(item: Finding) -> bool:
+        # A commit has several suspects, and damage in one does not explain what another lacks.
+        suspects = find_suspects(item, plan)
+        damaged = {part for part in suspects if have_common_part([part], faulty_parts)}
+        return item.code != LIVE_ARCHIVE and bool(damaged) and not (suspects - damaged) & whole_logs
+
+    by_kind["different_times"] = [it for it in by_kind["different_times"] if not is_explained(it)]
 
 
 def drop_explained_crash_signs(by_kind: FindingsByKind, plan: Plan) -> None:

@@ -106,7 +106,8 @@ def find_lost_ends(healthy, damaged, groups) -> dict[tuple[str, int], LostEnd]:
     for topic, number in {(it[1], int(it[2])) for it in matches if it[1] != OFFSETS}:
         old, new = _LogFiles(before, topic, number), _LogFiles(after, topic, number)
         if new.logs and new.end < old.end:
-            committed = max(it.offsets.get(topic, {}).get(number, 0) for it in groups.values())
+            offsets = (it.offsets.get(topic, {}).get(number, 0) for it in groups.values())
+            committed = max(offsets, default=0)
             is_proven = new.checkpoint > new.end and new.has_second_witness(committed)
             lost_ends[topic, number] = LostEnd(
                 new.end, old.end, is_proven, new.checkpoint < old.end
@@ -301,6 +302,7 @@ class RestartScenario(FaultScenario):
     def _run_application(self, storage):
         restart = self.restart = Restart(self.healthy, self.files, storage)
         app = Application(storage, self.rng, self.ledger, serial=5_000)
+        app.set_up()  # a group can be lost with its log
         steps = list(list_work(app))
         damaged = traces.Traces(self.files, self.ledger)
         lost = damaged.find_lost()

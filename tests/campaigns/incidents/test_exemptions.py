@@ -8,6 +8,7 @@ import pytest
 from campaigns.incidents import advice_invariants
 from campaigns.incidents.application import GROUPS, Entry, Ledger
 from campaigns.incidents.hidden import Hit
+from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.recovery import Outcome
 from campaigns.incidents.restarts import tolerate_explained_errors
 from campaigns.incidents.traces import Traces
@@ -55,6 +56,13 @@ def test_a_figure_may_omit_only_the_hidden_records(lost, figure, violations):
 def test_a_complete_recovery_may_lack_only_the_hidden_records(lost, violations):
     found = advice_invariants.a_complete_recovery_has_every_record(*lose(lost), {"complete": True})
     assert len(list(found)) == violations
+
+
+@pytest.mark.parametrize(("partitions", "is_shown"), [(1, False), (2, True)])
+def test_a_manifest_shows_only_the_loss_of_partitions_that_it_declares(partitions, is_shown):
+    manifest = b'{"topics":[{"name":"trips","partitions":%d}]}' % partitions
+    ledger = Ledger({EVENTS[0]._replace(partition=1): 0})
+    assert Traces({MANIFEST: (manifest, len(manifest))}, ledger).shows_loss("trips") == is_shown
 
 
 @pytest.mark.parametrize(

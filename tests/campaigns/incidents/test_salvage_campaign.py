@@ -6,7 +6,7 @@
 
 import pytest
 
-from campaigns.incidents import advice, campaign, pairs, scenarios
+from campaigns.incidents import advice, campaign, pairs, restarts, scenarios
 from campaigns.incidents.recovery import Operator
 
 #: The seeds below were found with these accidents, and mean something else with more of them.
@@ -54,6 +54,16 @@ def test_a_backup_fills_the_gap_on_which_the_application_has_run():
     counts, broken = advice.run([500_020])
     assert broken == []
     assert (counts["lost ends: proven"], counts["recoveries"]) == (2, 1)
+
+
+def test_the_restarted_application_registers_its_lost_groups_again():
+    class LostGroups(restarts.RestartScenario):
+        def choose(self, weights):
+            super().choose(weights)
+            return ["lose_offsets"]
+
+    scenario = LostGroups(10, advice.history(0, False, False))
+    assert b'"group":"mail"' in scenario.traces.log("__consumer_offsets")
 
 
 @pytest.mark.full_size

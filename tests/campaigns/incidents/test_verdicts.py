@@ -6,11 +6,14 @@ from pathlib import Path
 
 import pytest
 from support.database_help import log_dir
+from support.rides import figures, kinds, verdict_document, zero
 
 from campaigns.incidents.campaign import deny_reading
 from campaigns.incidents.history import copy_of, put
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
+from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
 from inspect_db.check.judgement import judge
 from inspect_db.cli.program import run
@@ -95,6 +98,25 @@ def test_only_the_index_shows_that_a_log_was_longer(logs, verdict):
     status, word, text = verdict(logs)
     assert (status, word) == (0, DOUBT)
     assert "index_entry_beyond_log" in text
+
+
+def test_damage_in_one_log_of_a_commit_does_not_explain_why_another_is_too_short(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage, now = runtime.storage, this_machine().moment()
+        storage.create_topic("u", {"partitions": 1})
+        older = {name: file for name, file in copy_of(logs).items() if name.startswith("u/")}
+        message = Message(producer_id="txn-pay", epoch=0, sequence=1, payload="paid")
+        state = {"id": "pay", "producer": "txn-pay", "created_at": now, "updated_at": now}
+        state["messages"] = [StagedRecord(topic, 0, message) for topic in ("t", "u")]
+        for revision, name in enumerate(("open", "committing"), 1):
+            storage.journal_append(state | {"epoch": 0, "state": name, "revision": revision})
+        storage.finish_transaction("pay")
+    shutil.rmtree(logs / "u")
+    put(older, logs)
+    zero(logs / LOG, 5, 5)
+    document = verdict_document(logs)
+    assert kinds(document) == ["damaged_bytes", "different_times"]
+    assert ("u", "possibly_missing") in figures(document)
 
 
 def test_an_emptied_journal_is_like_a_missing_one(tmp_path, verdict):

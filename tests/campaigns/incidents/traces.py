@@ -4,6 +4,7 @@ The advice campaign requires the verdict to name only the faults that left such 
 decision uses the bytes and the ledger, and not the inspector.
 """
 
+import json
 import re
 from collections import defaultdict
 
@@ -72,6 +73,13 @@ class Traces:
     def declares(self, topic):
         return f'"{topic}"'.encode() in self.files.get(MANIFEST, b"")
 
+    def declares_partition(self, topic, partition):
+        """An older manifest can be from before the topic has grown."""
+        if not self.has_manifest():
+            return self.declares(topic)
+        topics = json.loads(self.files[MANIFEST])["topics"]
+        return any(it["name"] == topic and partition < it["partitions"] for it in topics)
+
     def has_manifest(self):
         """Is it there, without zeros, and without a changed name of a setting?"""
         data = self.files.get(MANIFEST, b"\0")
@@ -117,7 +125,7 @@ class Traces:
     def _mentioned(self, entry, offset):
         stem = f"{entry.topic}/partition_{entry.partition}"
         if not any(name.startswith(stem) for name in self.files):
-            return self.declares(entry.topic)
+            return self.declares_partition(entry.topic, entry.partition)
         ends = [int(self.files.get(f"{stem}.hwm") or 0)]
         ends += [end for key, end in self.positions.items() if key[1:] == entry[:2]]
         if entry.topic == "rides":

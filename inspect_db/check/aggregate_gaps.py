@@ -71,22 +71,23 @@ def find_gaps(evidence: Evidence, plan: Plan, ignored: Places = ()) -> Iterator[
         parts = (partition.log, partition.hwm, partition.aggregates)
         has_problem = any(item.severity != "info" for part in parts for item in part.findings)
         if partition.aggregates.event_sourcing and (has_problem or not partition.log.segments):
-            # While a broker runs, the index can be ahead of the scan. Other releases maintain the
-            # index differently.
-            trust_index = not plan.in_use and plan.release.age == "current"
-            yield _find_partition_gaps(evidence, partition, ignored, trust_index=trust_index)
+            yield _find_partition_gaps(evidence, plan, partition, ignored)
 
 
 def _find_partition_gaps(
-    evidence: Evidence, partition: Partition, ignored: Places, *, trust_index: bool
+    evidence: Evidence, plan: Plan, partition: Partition, ignored: Places
 ) -> PartitionGaps:
     log = partition.log
+    is_other_release = plan.release.age != "current"
+    # While a broker runs, the index can be ahead of the scan. Other releases maintain the index
+    # differently.
+    trust_index = not (plan.in_use or is_other_release)
     ranges_by_key = _read_version_ranges(evidence, partition, ignored)
     recorded_versions = (
         _read_recorded_versions(evidence, partition, list(ranges_by_key)) if trust_index else {}
     )
     # Some other releases let retention delete events. Their first versions are then no gap.
-    start_may_have_expired = not trust_index and bool(log.log_start)
+    start_may_have_expired = is_other_release and bool(log.log_start)
     versions = {}
     gaps = []
     for key in sorted({*ranges_by_key, *recorded_versions}):

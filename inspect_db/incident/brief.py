@@ -22,7 +22,6 @@ from inspect_db.check.assessment import Assessment, Offer
 from inspect_db.check.judgement import Judgement
 from inspect_db.check.steps import lay_out
 from inspect_db.incident import applications, text
-from inspect_db.incident.early_expiry import MISSED_BY_GROUPS
 
 #: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
 _JOURNAL_DOUBT: Final = (
@@ -129,9 +128,7 @@ def _fold_similar_offers(page: Page) -> Page:
     """Of the optional steps that save the same kind of thing from backups, keep the first."""
     groups: dict[object, list[Offer]] = {}
     for item in page.offers:
-        # A step that names groups must not disappear behind one that is only of the same kind.
-        kind = item.kind, MISSED_BY_GROUPS in item.text
-        groups.setdefault(kind if item.backup_path else item, []).append(item)
+        groups.setdefault(item.kind if item.backup_path else item, []).append(item)
     footnotes = {}
     for first, *others in groups.values():
         if others:

@@ -108,7 +108,6 @@ class Damage:
         scrub = self.salvage.scrub  # compares each record with the backups
         # A ``StoragePart`` is a whole topic, or one of its partitions.
         affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))
-        affected.update(StoragePart(*key) for key in self.salvage.logs_with_lost_start)
         affected.update(StoragePart(*key) for key in scrub.repaired)
         affected.update(StoragePart(*key) for key in self.salvage.mismatch.wrong_partitions)
         # A recovery leaves out a differing record if it also contradicts the journal.
@@ -144,8 +143,8 @@ class Damage:
     def _find_unchecked_partitions(self) -> Iterator[StoragePart]:
         """Yield the logs that are absent or begin above offset 0, if the manifest is unreadable.
 
-        Without a topic's settings, the startup check could not tell a loss from retention. The
-        salvage can, if it has found the settings elsewhere, such as in a backup.
+        Without a topic's settings, the startup check could not see that retention never applies to
+        it. The salvage can, if it has found the settings elsewhere, such as in a backup.
         """
         if self.plan.manifest.definitions or self.plan.release.age != "current":
             return

@@ -27,7 +27,6 @@ from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.salvage_report import FilledRange, Salvaged
 from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import never_loses_log_start
 from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.backups.passed_records import EarlierReads
 from inspect_db.salvage.metadata.commit_counts import Commits, count_unwritten
@@ -91,8 +90,6 @@ class Loss:
     holes: list[tuple[int, int]] = field(default_factory=list)
     #: How many offsets in the holes had no record to lose, mostly because they were markers.
     markers: Count = Count()
-    #: How many offsets in the holes retention may have removed, although a backup has them.
-    possibly_expired: int = 0
     #: The records that may have followed ``end``.
     lost_after_end: Count = Count()
     #: The offsets of readable records that a restore does not send: events after a missing version
@@ -187,14 +184,6 @@ def count_loss(
         loss.holes.append((loss.end, implied_log_end.offset))
         loss.end = implied_log_end.offset
 
-    # Records that retention had already removed are no loss.
-    first_unexpired = _find_first_unexpired(directory, log)
-    loss.holes = [
-        (max(start, first_unexpired), stop) for start, stop in loss.holes if stop > first_unexpired
-    ]
-    if not log.gap_classifier.segment_bases:  # nothing shows where the log began
-        later_offsets = loss.count_hole_offsets(log.possibly_expired_below)
-        loss.possibly_expired = loss.count_hole_offsets() - later_offsets
     # A doubtful record whose offset is in a hole is counted there.
     loss.untrusted_offsets = sorted(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
@@ -212,7 +201,7 @@ def count_loss(
     if was_longer and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
         has_markers = salvaged.markers or commits.get(key)
-        least = max(0, certain_end - max(loss.end, first_unexpired) - offsets_in_journal)
+        least = max(0, certain_end - loss.end - offsets_in_journal)
         loss.lost_after_end = UNKNOWN if has_markers else Count.at_least(least)
     elif max(log.longer_backup_ends.values(), default=0) > loss.end + offsets_in_journal:
         loss.lost_after_end = loss.lost_after_end or UNKNOWN
@@ -288,33 +277,6 @@ def _is_in_hole(loss: Loss, offset: int) -> bool:
     return bool(after) and offset < loss.holes[after - 1][1]
 
 
-def _can_expire(log: Log) -> bool:
-    return not never_loses_log_start(log.definition, internal=log.files.internal)
-
-
-def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
-    """The offset below which retention has removed the records, as far as other files show it.
-
-    A log that still has its first segment shows this itself. Of a lost one, an index can be left.
-    And what had expired in a backup of the same log has also expired here.
-    """
-    if not _can_expire(log):
-        return 0
-    first = 0 if log.files.listing.logs else min(log.gap_classifier.segment_bases, default=0)
-    own_partition = log.plan.partitions.get(log.key)
-    own_end = own_partition.log.log_end if own_partition and own_partition.log.record_count else 0
-    for comparison in directory.backup_comparisons:
-        backup_partition = comparison.backup.plan.partitions.get(log.key)
-        # A backup that begins within the log can be from after the accident, and proves nothing.
-        start = backup_partition.log.log_start if backup_partition else 0
-        if start > first and start >= own_end and comparison.find_relation(log.key[0]) == "same":
-            expired = (
-                gap for gap in comparison.backup.read_log(log.key).gaps if gap.reason == "expired"
-            )
-            first = max([first, *(gap.last + 1 for gap in expired)])
-    return first
-
-
 def _count_markers(
     directory: DirectorySalvage, log: Log, loss: Loss, salvaged: Salvaged, commits: Commits
 ) -> Count:
@@ -328,7 +290,8 @@ def _count_markers(
     may_be_compacted = (
         topic is None or "compact" in topic.policy.cleanup_policy or log.files.listing.markers
     )
-    may_have_expired = _can_expire(log) and not log.gap_classifier.segment_bases
+    classifier = log.gap_classifier
+    may_have_expired = classifier.lacks_start_record and not classifier.segment_bases
     if (
         may_be_compacted
         or may_have_expired

@@ -44,7 +44,7 @@ def may_have_lost_records(damage: Damage, impact: Sequence[Impact]) -> bool:
         partition = plan.partitions.get(key)
         if partition is None or not partition.log.segments:
             return True
-        if StoragePart(*key) in with_gaps or key in damage.salvage.logs_with_lost_start:
+        if StoragePart(*key) in with_gaps:
             return True
         # A last segment that is empty, or ends inside a record, was cut. That explains the loss.
         last = partition.log.segments[-1]

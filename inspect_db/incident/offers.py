@@ -10,8 +10,7 @@ For each backup, :func:`list_offers` takes the first case that applies:
 * The backup has everything that the directory has, and more: offer to replace the directory.
 * All its topics have other records at the same offsets (another *history*): offer to *salvage* the
   whole backup, that is, to export its records as JSON lines.
-* Otherwise, offer a recovery for the older records that one could put back, and a command for each
-  remaining leftover.
+* Otherwise, offer a command for each leftover.
 
 The backups from before an earlier recovery get none of these, but one line that names them all.
 Two offers need no backup: :func:`offer_to_close_gaps` and :func:`announce_doubt`.
@@ -20,7 +19,7 @@ Two offers need no backup: :func:`offer_to_close_gaps` and :func:`announce_doubt
 """
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus import layout
@@ -37,7 +36,6 @@ from inspect_db.check.assessment import Impact, Offer
 from inspect_db.check.steps import PlannedStep, compose_text
 from inspect_db.incident import offset_mapping, output_folder, replacement
 from inspect_db.incident.damage import Damage
-from inspect_db.incident.early_expiry import warn_of_missed_records
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
@@ -47,7 +45,7 @@ from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
-from inspect_db.salvage.leftover_search import count_shared_head, list_leftovers
+from inspect_db.salvage.leftover_search import list_leftovers
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
 _LOSS_MEASURES: Final = frozenset({"destroyed", "changed", "left_out", "possibly_missing"})
@@ -69,6 +67,11 @@ _ADVICE: Final = {
     f"also has. Send only those that you need, with {_SEND}:",
     "settings": "This command saves them in salvage.json:",
 }
+_CAUSES: Final = {
+    "unknown": "No broker has recorded why they are gone",
+    "lost": "They were lost, and retention has removed later records since",
+    "accepted_loss": "An operator has accepted their loss",
+}
 _KINDS_SENT_BY_HAND: Final = frozenset({"truncated", "other_history", "more_records"})
 _ADVICE_FOR_PRECEDING: Final = f"Send only those that you need, with {_SEND}:"
 
@@ -79,12 +82,12 @@ def list_offers(
     *,
     rebuilds: bool,
     installed: Backup | None = None,
-    blocked_events: int = 0,
+    **_: int,
 ) -> Iterator[Offer]:
     """Yield the optional steps, starting with those for the newest backup.
 
     ``rebuilds`` means that the recovery steps build a new directory. ``installed`` is the backup
-    that they install as it is, if any. A recovery would leave out ``blocked_events`` intact events.
+    that they install as it is, if any.
 
     ``directory`` has the damaged directory and its backups. A rebuild fills gaps from the backups,
     so fewer leftovers remain ``after_filling``.
@@ -101,7 +104,7 @@ def list_offers(
         # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
-    final = installed_directory if installed else directory
+    plan = installed.plan if installed else directory.plan
     passed_backups = [backup for backup in directory.backups if backup.source is not None]
     for comparison in sort_newest_first(directory.backup_comparisons):
         backup = comparison.backup
@@ -112,14 +115,7 @@ def list_offers(
         elif len(leftovers) > 1 and _is_of_another_history(comparison, directory.plan):
             yield _offer_whole_salvage(backup, leftovers, context, backup_number)
         else:
-            if keeps_directory and (
-                recoverable := _count_recoverable(directory, backup, leftovers)
-            ):
-                yield _offer_recovery(directory, backup, recoverable, context, blocked_events)
-                leftovers = [
-                    item for item in leftovers if not _is_fully_recoverable(item, recoverable)
-                ]
-            yield from (_offer_leftover(item, final, context, backup_number) for item in leftovers)
+            yield from (_offer_leftover(item, plan, context, backup_number) for item in leftovers)
     for name, change in directory.scrub.backup_changes.items():
         text = (
             f"Check the disk of the backups, and make a new one. {name} no longer matches its "
@@ -208,57 +204,6 @@ def _offer_unproven_positions(
     )
 
 
-def _count_recoverable(
-    directory: DirectorySalvage, backup: Backup, leftovers: Sequence[Leftover]
-) -> dict[str, int]:
-    """Count the records of each topic that a recovery would take from the backup.
-
-    These are the backup's additional records, minus those that would still be left over afterwards.
-    """
-    recoverable = {
-        item.topic: item.records or 0 for item in leftovers if item.kind == "more_records"
-    }
-    for item in list_leftovers(directory, after_filling=True) if recoverable else ():
-        if item.backup is backup and item.kind == "more_records":
-            recoverable[item.topic] -= item.records or 0
-    # Two histories that have continued differently still share their beginning.
-    others = (item.topic for item in leftovers if item.kind == "other_history")
-    recoverable |= {topic: count_shared_head(directory, backup, topic) for topic in others}
-    return {topic: count for topic, count in recoverable.items() if count}
-
-
-def _is_fully_recoverable(item: Leftover, recoverable: Mapping[str, int]) -> bool:
-    """Would a recovery take all records of this leftover?"""
-    return item.kind == "more_records" and recoverable.get(item.topic) == item.records
-
-
-def _offer_recovery(
-    directory: DirectorySalvage,
-    backup: Backup,
-    recoverable: Mapping[str, int],
-    context: CommandContext,
-    blocked_events: int,
-) -> Offer:
-    """Offer a recovery that brings back records from before the start of a log.
-
-    For any other loss that a backup can fill, the recovery is not optional.
-    """
-    records = sum(recoverable.values())
-    advice, command, committing = _advise_recovery(directory, context, blocked_events)
-    return Offer(
-        "recovery",
-        "Recover older records from a backup. "
-        f"{backup.label} has {format_quantity(records, 'older record')} "
-        f"of {format_names(sorted(recoverable))}. "
-        "Retention may have removed them, or somebody has deleted segments. A recovery puts them "
-        f"back in order, but changes all offsets. {advice}",
-        command,
-        backup.name,
-        records=records,
-        command_with_offsets=committing,
-    )
-
-
 def offer_to_close_gaps(
     directory: DirectorySalvage, context: CommandContext, blocked_events: int
 ) -> Offer:
@@ -335,7 +280,7 @@ def _offer_whole_salvage(
 
 
 def _offer_leftover(
-    item: Leftover, directory: DirectorySalvage, context: CommandContext, backup_number: int
+    item: Leftover, plan: Plan, context: CommandContext, backup_number: int
 ) -> Offer:
     """Offer the command that saves one leftover, or registers its group."""
     command: str | None = None
@@ -349,8 +294,7 @@ def _offer_leftover(
             advice = _ADVICE_FOR_PRECEDING if item.precedes_log else _ADVICE[item.kind]
         except output_folder.NoOutputDirectory as error:
             advice = f"{error} {RERUN_FOR_COMMAND}"
-        warnings = _list_warnings(item, directory.plan, context)
-        advice = " ".join([*warnings, *warn_of_missed_records(directory, item), advice])
+        advice = " ".join([*_list_warnings(item, plan), advice])
     text = f"{_ACTIONS.get(item.kind, _SAVE_RECORDS)} {item}. {advice}"
     return Offer(
         kind=item.kind,
@@ -378,7 +322,7 @@ def _build_salvage_command(item: Leftover, context: CommandContext, backup_numbe
     return f"inspect-db salvage {quote(item.backup.name)} --topic={quote(item.topic)} -o {target}"
 
 
-def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Iterator[str]:
+def _list_warnings(item: Leftover, plan: Plan) -> Iterator[str]:
     """Yield what the operator must know before using the saved records."""
     if may_fail_checksum(item.backup.plan.findings, item.topic):
         yield "In this topic, the backup differs from its checksum list, so records may be wrong."
@@ -404,10 +348,8 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
             "this name, and a recovery does not use them."
         )
     if item.needs_confirmation:
-        options = f"--same-topic={item.topic}{'' if context.config else ' and --config'}"
-        yield f"If it was not deleted, pass {options}, which may allow a recovery."
-    if item.may_have_expired:
-        hint = " (pass --config to check that, which may allow a recovery)"
-        yield f"Retention may have removed them{'' if context.config else hint}."
-    if item.precedes_log or item.may_have_expired:
+        yield f"If it was not deleted, pass --same-topic={item.topic}, which may allow a recovery."
+    if item.cause:
+        yield f"{_CAUSES[item.cause]}, so a recovery does not put them back."
+    if item.precedes_log or item.cause:
         yield "If you send them, they follow the newer records, and consumers reprocess them."

@@ -26,16 +26,14 @@ from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
-from cursus.settings.table import DEFAULTS
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.steps import PlannedStep
-from inspect_db.incident import applications, impact, lost_and_found, output_folder
+from inspect_db.incident import applications, impact, lost_and_found, output_folder, retention
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
-from inspect_db.salvage.backups.expiry import find_expiry
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.leftover_search import list_leftovers
@@ -242,15 +240,5 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
         if topic in backup_topics and own_topics[topic].policy != backup_topics[topic].policy
     ]:
         return f"it has other settings for {format_names(changed)}"
-    # This is about the broker that will start, so an unset limit has its default.
-    settings = {"log_retention_hours": DEFAULTS.log_retention_hours, **context.settings}
-    expiring = set()
-    for key, partition in backup.plan.partitions.items():
-        topic, _ = key
-        if partition.log.record_count:
-            expiry = find_expiry(
-                backup, key, backup_topics.get(topic), settings, start=None, size=0
-            )
-            if expiry.unexpired_from > partition.log.log_start:
-                expiring.add(topic)
-    return f"retention may delete records of {format_names(sorted(expiring))}" if expiring else None
+    expiring = retention.find_expiring_topics(backup.evidence, backup.plan, context.settings)
+    return f"retention may delete records of {format_names(expiring)}" if expiring else None

@@ -8,16 +8,27 @@ example on the creation time of a file, so they change no verdict and are never 
 """
 
 import os
+import time
 from collections.abc import Iterator, Mapping
+from datetime import UTC
 from typing import Any, Final
 
-from cursus.console.terminal import format_quantity
+from cursus.console.name_lists import join_first
+from cursus.console.terminal import format_range
 from cursus.formats import timestamps
+from cursus.formats.metadata.log_start import Removal
 from cursus.host.birth import read_birth_ns
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from cursus.replay.retention_rules import HISTORY_ADVICE, ActiveLog, Segment, describe_overdue
+from cursus.replay.retention_rules import (
+    HISTORY_ADVICE,
+    ActiveLog,
+    Segment,
+    count_expired,
+    describe_overdue,
+)
 from cursus.settings.logs import LogSettings, topic_settings
 from inspect_db.check.assessment import Offer
 
@@ -55,7 +66,7 @@ def _read_active_logs(
     evidence: Evidence, plan: Plan, settings: Mapping[str, Any]
 ) -> Iterator[ActiveLog]:
     """Yield the active segment and the retention settings of each partition that a broker opens."""
-    defaults = LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
+    defaults = _read_defaults(settings)
     for (topic, _), partition in plan.partitions.items():
         active = partition.log.active
         definition = plan.manifest.by_name.get(topic)
@@ -67,35 +78,58 @@ def _read_active_logs(
             yield ActiveLog(topic, topic_settings(defaults, definition), segment)
 
 
-def warn_of_overtaken_groups(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator[Offer]:
-    """Advise checking with a backup, if groups have committed offsets below the start of a log.
+def _read_defaults(settings: Mapping[str, Any]) -> LogSettings:
+    return LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
 
-    These groups will miss records. Retention leaves the same files as a person who deletes old
-    segments, and only a backup tells them apart. So this is one optional step, for all groups.
-    """
+
+def find_expiring_topics(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> list[str]:
+    """Return the topics that would lose records to retention, if a broker ran on this directory."""
+    defaults, now_ns = _read_defaults(settings), time.time_ns()
+    topics = set()
+    for (topic, _), partition in plan.partitions.items():
+        if partition.log.record_count and (definition := plan.manifest.by_name.get(topic)):
+            entries = filter(None, (evidence.get(it.segment.path) for it in partition.log.segments))
+            segments = [Segment(it.size, it.mtime_ns) for it in entries]
+            segments.append(Segment(0, now_ns))  # the broker may close the last one at once
+            if count_expired(topic_settings(defaults, definition), topic, segments, now_ns):
+                topics.add(topic)
+    return sorted(topics)
+
+
+def warn_of_overtaken_groups(plan: Plan, **_: bool) -> Iterator[Offer]:
+    """Name the groups whose committed offsets are below the start of a log, and say why."""
     if not plan.after:
         return
     groups: set[str] = set()
-    most_missed_by_log: dict[str, int] = {}
-    for item in plan.findings:
-        if item.code == "committed_offset_out_of_range":
-            count = int(str(item.detail["log_start"])) - int(str(item.detail["offset"]))
-            if count > 0:
-                groups.add(str(item.detail["group"]))
-                log = f"{item.detail['topic']}/{item.detail['partition']}"
-                most_missed_by_log[log] = max(count, most_missed_by_log.get(log, 0))
-    if groups:
-        records = format_quantity(sum(most_missed_by_log.values()), "unread record")
-        config = "" if has_config else "--config, and with "
-        backup = "another backup" if has_backups else "--fill-from for a backup"
-        compared = " The backups that you passed do not bring them back." if has_backups else ""
+    first_unread: dict[PartitionKey, int] = {}
+    for detail in (it.detail for it in plan.findings if it.code == "committed_offset_out_of_range"):
+        key = str(detail["topic"]), int(str(detail["partition"]))
+        if (offset := int(str(detail["offset"]))) < int(str(detail["log_start"])):
+            groups.add(str(detail["group"]))
+            first_unread[key] = min(offset, first_unread.get(key, offset))
+    causes = [
+        f"{format_range('offset', max(offset, item.first), item.end - 1)} of "
+        f"{format_names([f'{topic}/{partition}'])}, {_describe_cause(item)}"
+        for (topic, partition), offset in sorted(first_unread.items())
+        for item in plan.partitions[topic, partition].log.removals
+        if item.end > offset
+    ]
+    if causes:
         yield Offer(
             "overtaken_groups",
-            "Check whether somebody has deleted segments. "
-            f"{'Groups' if len(groups) > 1 else 'Group'} "
-            f"{format_names(sorted(groups))} will miss up to "
-            f"{records} of {format_names(sorted(most_missed_by_log))}. Retention "
-            f"may have removed them.{compared} If segments were deleted, rerun this command before "
-            f"consumers start, with {config}{backup} that contains them.",
+            "Check whether applications need records that are gone. "
+            f"{'Groups' if len(groups) > 1 else 'Group'} {format_names(sorted(groups))} "
+            f"will miss {join_first(causes, '; ')}. If a backup has them, "
+            "`inspect-db salvage BACKUP --topic=TOPIC -o DIR` saves them.",
             command=None,
         )
+
+
+def _describe_cause(item: Removal) -> str:
+    if item.cause == "unknown":
+        return "gone for a cause that no broker has recorded"
+    if item.cause != "retention":
+        return "which were lost"
+    limit = f" under {item.limit}" if item.limit else ""
+    when = f" by {item.removed_at.astimezone(UTC):%Y-%m-%d %H:%M} UTC" if item.removed_at else ""
+    return f"which retention had deleted{limit}{when}"

@@ -10,12 +10,11 @@ from functools import partial
 from cursus import layout
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import select_faults
+from cursus.replay.losses import find_retention_end, select_faults
 from inspect_db.salvage.backups import leftovers
 from inspect_db.salvage.backups.backfill import may_have_more_records
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
-from inspect_db.salvage.backups.expiry import find_expiry
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.metadata import definitions
@@ -53,7 +52,6 @@ def list_leftovers(
             topic,
             partial(count_unused, comparison) if topic in topics else None,
             directory.backup_comparisons,
-            may_have_expired=_may_have_expired(directory, comparison, topic),
         )
     ]
     if not directory.has_manifest:  # so nothing shows that a topic was deleted
@@ -97,49 +95,16 @@ def _has_lost_epoch(backup: Backup, topic: str) -> bool:
     return may_fail_checksum(backup.plan.findings, layout.topic_file(topic, layout.LIFECYCLE_EPOCH))
 
 
-def count_shared_head(directory: DirectorySalvage, backup: Backup, topic: str) -> int:
-    """Count the records that a diverged backup adds before the start of our logs.
-
-    Two histories agree up to their divergence, so such a backup can still supply a lost
-    beginning.
-    """
-    comparison = next(item for item in directory.backup_comparisons if item.backup is backup)
-    if comparison.find_relation(topic) != "diverged":
-        return 0
-    partitions = directory.plan.partitions
-    keys = (
-        key
-        for key in comparison.backup_partitions[topic]
-        if key in partitions and partitions[key].log.log_start
-    )
-    parts = (part for key in keys for part in directory.read_log(key).filled_ranges)
-    return sum(part.records for part in parts if part.origin == backup.name)
-
-
 def _covers_backup(directory: DirectorySalvage, backup: Backup, key: PartitionKey) -> bool:
     """Does the undamaged log cover all unexpired offsets of the backup?"""
     partition = directory.plan.partitions.get(key)
     if partition is None or not partition.log.segments or select_faults(partition.log.findings):
         return False
     backup_log = backup.plan.partitions[key].log
-    expiry = directory.find_expiry(backup, key)
+    log = partition.log
     return not may_have_more_records(
-        backup_log, expiry, partition.log.log_start, partition.log.log_end
+        backup_log, find_retention_end(log.removals), log.log_start, log.log_end
     )
-
-
-def _may_have_expired(directory: DirectorySalvage, comparison: Comparison, topic: str) -> bool:
-    """May retention have removed records of this topic that the backup has?"""
-    backup = comparison.backup
-    for key in comparison.backup_partitions[topic]:
-        partition = directory.plan.partitions.get(key)
-        if partition is None or not partition.log.segments:
-            # No segment shows where the log began, so the retention limits must decide.
-            definition = directory.settings_of_topics.get(topic)
-            expiry = find_expiry(backup, key, definition, directory.settings, start=None, size=0)
-            if expiry.unexpired_from > backup.plan.partitions[key].log.log_start:
-                return True
-    return comparison.backup_begins_earlier(topic)
 
 
 def _has_backup_expired(directory: DirectorySalvage, comparison: Comparison, topic: str) -> bool:

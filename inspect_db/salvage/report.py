@@ -29,6 +29,12 @@ from inspect_db.salvage.reading.log_end import has_lost_end, warn_of_unproven_ga
 
 #: Maximum number of leftovers of backups that each partition lists as problems.
 _MAX_LEFTOVERS: Final = 5
+#: The gaps that leave a salvage complete, although nothing shows that they were wanted.
+_GAP_NOTES: Final = {
+    "unknown": "no broker has recorded why the first offsets of {} are gone, so they do not count "
+    "as lost, and no backup fills them",
+    "accepted_loss": "early records of {} are lost, and an operator has accepted that",
+}
 
 
 class _SavedGroups(NamedTuple):
@@ -206,13 +212,10 @@ def _list_notes(
         note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"
         more = f". {orphan.reason} To save it, use `{quote_option('--topic', orphan.folder)}`"
         notes.append(note + more if orphan.has_unshared_data else note)
-    expired = {item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"}
-    if expired:
-        notes.append(
-            f"the first offsets of {format_names(sorted(expired))} "
-            "count as expired, which is normal "
-            "with retention. Segments that were deleted by hand would look the same"
-        )
+    for reason, text in _GAP_NOTES.items():
+        names = {item.topic for item in partitions for gap in item.gaps if gap.reason == reason}
+        if names:
+            notes.append(text.format(format_names(sorted(names))))
     if plan.release.age != "older":
         notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
     elif absent := sorted({item.topic for item in commits}.difference(topics)):

@@ -71,7 +71,7 @@ def salvage_with_report(
 ) -> Report:
     """Like :func:`salvage`, but return the whole content of ``salvage.json``.
 
-    ``settings`` are from the broker's configuration file, and tell what retention has removed.
+    ``settings`` are from the broker's configuration file.
     ``same_topics`` are topics that nobody has deleted since the backups, where no file proves it.
     """
     with salvage_and_keep_open(

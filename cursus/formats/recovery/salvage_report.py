@@ -45,9 +45,12 @@ FILE_NAME: Final = "salvage.json"
 RESTORE_PRODUCER: Final = "restore"
 
 #: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
-#: decode it, and ``missing`` that the reason is unknown. ``compacted`` means that a later record
-#: supersedes it: a newer value of its key, or the same record that its producer has sent again.
-Reason = Literal["expired", "compacted", "damaged", "missing", "later_release"]
+#: decode it, and ``missing`` that it is lost. ``compacted`` means that a later record supersedes
+#: it: a newer value of its key, or the same record that its producer has sent again. ``unknown``
+#: and ``accepted_loss`` are the causes of these names in a partition's start record.
+Reason = Literal[
+    "expired", "compacted", "damaged", "missing", "later_release", "unknown", "accepted_loss"
+]
 
 
 class Gap(msgspec.Struct, frozen=True):
@@ -59,8 +62,8 @@ class Gap(msgspec.Struct, frozen=True):
 
     @property
     def is_loss(self) -> bool:
-        """Do neither retention nor compaction explain the gap?"""
-        return self.reason not in {"expired", "compacted"}
+        """Does the gap show a loss that nobody has accepted?"""
+        return self.reason in {"damaged", "missing", "later_release"}
 
 
 class FilledRange(msgspec.Struct, frozen=True):
@@ -213,7 +216,7 @@ class Salvaged(msgspec.Struct, frozen=True):
 
     @property
     def lost(self) -> tuple[Gap, ...]:
-        """The gaps that neither retention nor compaction explains."""
+        """The gaps that show a loss."""
         return tuple(gap for gap in self.gaps if gap.is_loss)
 
     @property

@@ -3,7 +3,8 @@
 Suppose that offsets 40 to 59 of a log are unreadable, and a backup has 0 to 79. :func:`fill_gaps`
 takes 40 to 59 from the backup if three conditions hold:
 
-* Retention cannot have removed them. Nothing may come back that the broker has removed on purpose.
+* They are lost, and retention has not passed them. Nothing may come back that is older than a
+  record which the broker has, or may have, removed on purpose.
 * The backup is the same log: the nearest records before 40 and after 59 are equal in both. If the
   logs share no record, the ``Comparison`` of the whole topic decides.
 * The backup's segment does not differ from the checksum list that was written with the backup.
@@ -17,8 +18,8 @@ No records are copied here. A ``Log`` has a NumPy array of *extents*, byte range
 records have consecutive offsets. Filling adds extents that point into the backup's files.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -28,20 +29,17 @@ from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import Gap
 from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED
-from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.finding_limits import format_names
-from cursus.replay.plan import Plan
+from cursus.replay.losses import find_first_restorable, find_retention_end
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.salvage.backups.comparison import (
     Comparison,
     find_first_difference,
     find_nearest_offsets,
 )
-from inspect_db.salvage.backups.expiry import Expiry, find_expiry
 from inspect_db.salvage.backups.originals import check_copies
 from inspect_db.salvage.reading.extents import (
-    NO_EXTENTS,
     Extents,
     continues_previous,
     find_common_spans,
@@ -52,7 +50,7 @@ from inspect_db.salvage.reading.log import Log, group_filled_ranges
 from inspect_db.salvage.reading.overtaken import withdraw_overtaken_copies
 
 _END: Final = layout.MAX_OFFSET
-_MAY_HAVE_EXPIRED: Final = "retention may have removed them"
+_PASSED: Final = "retention has removed later records since they were lost"
 _VERSIONS_REUSED: Final = "newer events have taken the same versions"
 
 
@@ -64,38 +62,26 @@ class _Refusal(NamedTuple):
     message: str
 
 
-def fill_gaps(
-    log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any] | None
-) -> None:
-    """Add to ``log`` the records that backups have at its lost offsets.
-
-    A backup that comes first is preferred. ``settings`` are those of the broker's configuration
-    file, or ``None`` if they are unknown.
-    """
+def fill_gaps(log: Log, comparisons: Sequence[Comparison]) -> None:
+    """Add to ``log`` the records that backups have at its lost offsets. The first is preferred."""
     storage = log.plan.topics.topics.get(log.key[0])
     # A deleted or truncated topic is not filled. The backups' records are counted for the report.
     is_topic_removed = storage is not None and storage.directory and storage.state != "live"
-    # Retention is judged by what is left of the log: its first base offset and its size.
-    log_start = min(log.gap_classifier.segment_bases, default=None)
-    log_bytes = sum(segment.ref.size for segment in log.own_segments)
+    if log.gap_classifier.lacks_start_record and not is_topic_removed:
+        _adopt_removals(log, comparisons)
+    log_start = min(log.gap_classifier.segment_bases, default=0)
+    retention_end = find_retention_end(log.gap_classifier.removals)
     refusals: list[_Refusal] = []
     fillers = []
     for comparison in _prefer_compacted_backups(log, comparisons):
         backup_partition = comparison.backup.plan.partitions.get(log.key)
         if not backup_partition:
             continue
-        backup_log = backup_partition.log
-        expiry = find_expiry(
-            comparison.backup, log.key, log.definition, settings, start=log_start, size=log_bytes
+        may_have_more = may_have_more_records(
+            backup_partition.log, retention_end, log_start, log.end
         )
-        # A gap at the start of a log normally counts as expired. This backup may disprove that.
-        if not is_topic_removed and has_lost_head(log.plan, log.key, comparison, expiry):
-            log.rule_out_expiry(
-                max(backup_log.log_start, expiry.unexpired_from if expiry.has_only_age_limit else 0)
-            )
-        may_have_more = may_have_more_records(backup_log, expiry, log_start or 0, log.end)
         if _list_lost_ranges(log) or may_have_more:
-            filler = _GapFiller(log, comparison, expiry)
+            filler = _GapFiller(log, comparison)
             fillers.append(filler)
             if not is_topic_removed:
                 filler.fill_log()
@@ -108,22 +94,28 @@ def fill_gaps(
                 f"no backup fills {format_quantity(len(overtaken.events), 'event')} of "
                 f"{format_names(sorted(log.overtaken_aggregates))}, because {_VERSIONS_REUSED}"
             )
-    # Without a segment, the directory itself cannot show where its log began.
-    first_unexpired = 0
-    if fillers and not (log.own_segments or is_topic_removed):
-        first_unexpired = max(filler.find_first_unexpired() for filler in fillers)
-        log.accept_expiry(first_unexpired)
-    log.unused_backup_records = {
-        filler.backup_name: filler.count_unused(first_unexpired) for filler in fillers
-    }
+    log.unused_backup_records = {filler.backup_name: filler.count_unused() for filler in fillers}
     if log.filled_ranges:
         log.filled_ranges.sort(key=lambda item: item.first)
         log.forget_repaired_damage()
     # A refusal is reported only if no other backup has filled its range.
-    remaining_gaps = [*_list_lost_ranges(log), *_list_expired_ranges(log)] if refusals else []
+    remaining_gaps = _list_lost_ranges(log) if refusals else []
     for refusal in refusals:
         if any(start < refusal.stop and refusal.start < stop for start, stop in remaining_gaps):
             log.fill_refusals.append(refusal.message)
+
+
+def _adopt_removals(log: Log, comparisons: Sequence[Comparison]) -> None:
+    """Let the backup of the same log that has seen the most removals explain the log's start."""
+    copies = [
+        partition.log
+        for it in comparisons
+        if (partition := it.backup.plan.partitions.get(log.key))
+        and find_first_restorable(partition.log.removals)
+        and it.find_relation(log.key[0]) == "same"
+    ]
+    if copies:
+        log.adopt_removals(max(copies, key=lambda it: find_first_restorable(it.removals)))
 
 
 def _prefer_compacted_backups(log: Log, comparisons: Sequence[Comparison]) -> list[Comparison]:
@@ -136,14 +128,9 @@ def _prefer_compacted_backups(log: Log, comparisons: Sequence[Comparison]) -> li
     return sorted(comparisons, key=lacks_a_marker)
 
 
-def is_about_expiry(refusal: str) -> bool:
-    """Does this refusal in a report blame retention?"""
-    return refusal.endswith(_MAY_HAVE_EXPIRED)
-
-
 def may_another_backup_help(refusal: str) -> bool:
     """Is this refusal about the backup, and not about what the broker has done since?"""
-    return not refusal.endswith((_MAY_HAVE_EXPIRED, _VERSIONS_REUSED))
+    return not refusal.endswith((_PASSED, _VERSIONS_REUSED))
 
 
 def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> None:
@@ -181,44 +168,11 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
     log.filled_ranges.sort(key=lambda item: item.first)
 
 
-def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, expiry: Expiry) -> bool:
-    """Does a backup show that the log once began earlier, although retention cannot be the reason?
-
-    An age limit can be checked only if the backup has kept the modification times of its files.
-    Otherwise expired segments look too young to have expired.
-    """
-    partition = plan.partitions.get(key)
-    backup_log = comparison.backup.plan.partitions[key].log
-    # A ``.deleted`` segment shows that retention has run, whatever the configuration says today.
-    if partition is None or partition.log.deleted:
-        return False
-    if expiry.retention_is_off:
-        first_unexpired = backup_log.log_start
-    elif expiry.has_only_age_limit:
-        first_unexpired = max(backup_log.log_start, expiry.unexpired_from)
-    else:
-        return False
-    if first_unexpired >= min(partition.log.log_start, backup_log.log_end):
-        return False
-    # If all records of the backup are gone, no shared one is left to prove that the log is the
-    # same.
-    may_be_same_log = comparison.find_relation(key[0]) in {"same", "unproven"}
-    return may_be_same_log and (expiry.retention_is_off or comparison.has_original_file_times)
-
-
-def may_have_more_records(backup_log: CheckedLog, expiry: Expiry, start: int, end: int) -> bool:
+def may_have_more_records(backup_log: CheckedLog, retention_end: int, start: int, end: int) -> bool:
     """Can the log of a backup have records before ``start`` or from ``end`` on that still count?"""
-    backup_start = max(expiry.expired_below, backup_log.log_start)
+    backup_start = max(retention_end, backup_log.log_start)
     begins_earlier = backup_start < min(start, backup_log.log_end)
     return begins_earlier or backup_log.damaged or backup_log.log_end > end
-
-
-def _list_expired_ranges(log: Log) -> list[tuple[int, int]]:
-    """Return the start and stop of each gap that looks expired.
-
-    The directory alone cannot tell these from segments that somebody has removed.
-    """
-    return [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason == "expired"]
 
 
 def _list_lost_ranges(log: Log) -> list[tuple[int, int]]:
@@ -244,10 +198,9 @@ def _list_lost_ranges(log: Log) -> list[tuple[int, int]]:
 class _GapFiller:
     """Fills one log from one backup."""
 
-    def __init__(self, log: Log, comparison: Comparison, expiry: Expiry) -> None:
+    def __init__(self, log: Log, comparison: Comparison) -> None:
         self._log = log
         self._comparison = comparison
-        self._expiry = expiry
         self._backup, self.backup_name = comparison.backup, comparison.backup.name
         self._backup_log = self._backup.read_log(log.key)
         self.backup_end = self._backup_log.trusted_end
@@ -268,13 +221,14 @@ class _GapFiller:
             (start, max(stop, self._find_tail_stop()) if stop >= log.end else stop)
             for start, stop in _list_lost_ranges(log)
         ]
-        for start, stop in (*_list_expired_ranges(log), *lost_ranges):
-            start = max(start, self._expiry.expired_below)
+        for first, stop in lost_ranges:
+            start = max(first, log.first_restorable)
+            passed_stop = min(start, stop)
+            if first < passed_stop and len(self._backup_log.slice_extents(first, passed_stop)):
+                self._refuse_range(first, passed_stop, _PASSED)
             if start < stop and len(extents := self._select_usable_extents(start, stop)):
                 extents_by_gap.append(extents)
-                compacted_gaps += self._list_compacted_gaps(
-                    max(start, self._expiry.unexpired_from), stop
-                )
+                compacted_gaps += self._list_compacted_gaps(start, stop)
         if extents_by_gap:
             extents, superseded_gaps = self._drop_superseded_records(np.concatenate(extents_by_gap))
             log.filled_ranges += group_filled_ranges(extents, self.backup_name)
@@ -287,16 +241,7 @@ class _GapFiller:
 
     def _select_usable_extents(self, start: int, stop: int) -> Extents:
         """Return the backup's extents that may fill this range, and refuse the others."""
-        first_unexpired = self._expiry.unexpired_from
-        uncertain_stop = min(first_unexpired, stop)
-        if start < uncertain_stop and len(self._backup_log.slice_extents(start, uncertain_stop)):
-            self._refuse_range(start, uncertain_stop, _MAY_HAVE_EXPIRED)
-            self._log.possibly_expired_below = max(
-                self._log.possibly_expired_below, min(uncertain_stop, self.backup_end)
-            )
-        if first_unexpired >= stop:
-            return NO_EXTENTS
-        extents = self._backup_log.slice_extents(max(start, first_unexpired), stop)
+        extents = self._backup_log.slice_extents(start, stop)
         copies = check_copies(self._log, self._backup_log.segments, extents)
         for span in list_offset_spans(copies[CHANGED]):
             self._refuse_range(*span, "its copy does not match the directory's checksum")
@@ -324,32 +269,27 @@ class _GapFiller:
             if gap.reason == "compacted" and gap.first < stop and gap.last >= start:
                 yield Gap(max(gap.first, start), min(gap.last, stop - 1), "compacted")
 
-    def find_first_unexpired(self) -> int:
-        """Return the offset below which retention had removed the records in the backup, or 0."""
-        ends = (gap.last + 1 for gap in self._backup_log.gaps if gap.reason == "expired")
-        stop = min(max(ends, default=0), self._expiry.expired_below)
-        if not stop or self._expiry.retention_is_off or self._explain_mismatch(0, stop):
-            return 0
-        return stop
-
     def _refuse_range(self, start: int, stop: int, reason: str) -> None:
         offsets = format_range("offset", start, min(stop, self.backup_end) - 1)
         message = f"{self.backup_name} does not fill {offsets}, because {reason}"
         self.refusals.append(_Refusal(start, stop, message))
 
-    def count_unused(self, first_unexpired: int) -> int:
+    def count_unused(self) -> int:
         """Count the backup's records that the log is missing and the broker has not removed."""
         log = self._log
         count = 0
+        # Below this offset, only a loss counts. Any other record would have expired by now.
+        retention_end = find_retention_end(log.gap_classifier.removals)
         spans = [
             (gap.first, gap.last + 1)
             for gap in log.gaps
-            if gap.reason != "compacted" and gap.first not in log.changed
+            if gap.reason != "compacted"
+            and gap.first not in log.changed
+            and (gap.is_loss or gap.first >= retention_end)
         ]
-        for start, stop in (*spans, (log.end, _END)):
-            if (start := max(start, self._expiry.expired_below, first_unexpired)) < stop:
-                extents = self._backup_log.slice_extents(start, stop)
-                count += int((extents["record_count"] - extents["marker_count"]).sum())
+        for start, stop in (*spans, (max(log.end, retention_end), _END)):
+            extents = self._backup_log.slice_extents(start, stop)
+            count += int((extents["record_count"] - extents["marker_count"]).sum())
         return count
 
     def _find_tail_stop(self) -> int:

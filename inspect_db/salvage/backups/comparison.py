@@ -37,7 +37,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Entry, Evidence
-from cursus.replay.losses import select_faults
+from cursus.replay.losses import find_retention_end, select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects, find_damaged_parts
 from inspect_db.check.renames import is_read_from_rescued_file
@@ -371,9 +371,16 @@ class Comparison:
         return "same" if self._has_kept_a_group(topic) or self._is_confirmed(topic) else "unproven"
 
     def needs_confirmation(self, topic: str) -> bool:
-        """Is only the operator's word missing, that the topic is the same as in the backup?"""
-        is_unproven = self.backup.source is not None and self.find_relation(topic) == "unproven"
-        return is_unproven and self._may_be_same_topic(topic)
+        """Would the backup fill a loss, if the operator said that its topic is the same?"""
+        if self.backup.source is None or topic not in self._damaged_topics:
+            return False
+        ours, theirs = self.plan.partitions, self.backup.plan.partitions
+        has_unexpired_records = any(
+            theirs[key].log.log_end > find_retention_end(ours[key].log.removals)
+            for key in ours.keys() & self.backup_partitions[topic]
+        )
+        is_unproven = self.find_relation(topic) == "unproven"
+        return has_unexpired_records and is_unproven and self._may_be_same_topic(topic)
 
     def _is_confirmed(self, topic: str) -> bool:
         """The operator's word does not count against the files."""

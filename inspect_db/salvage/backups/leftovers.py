@@ -13,8 +13,10 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.console.terminal import format_quantity
+from cursus.formats.metadata.log_start import Cause
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.losses import find_first_restorable
 from cursus.replay.record_counts import count_readable_records
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
@@ -50,8 +52,8 @@ class Leftover:
     was_removed_on_purpose: bool
     records: int | None = None
     group: str | None = None
-    #: Retention may have removed these records from the directory.
-    may_have_expired: bool = False
+    #: Why they are gone from the start of the log, if that keeps a recovery from using them.
+    cause: Cause | None = None
     #: The logs share no record, because those of the directory begin after the end of the backup's.
     precedes_log: bool = False
     #: A salvage would treat them as earlier records of the same log, if the operator confirmed it.
@@ -66,8 +68,6 @@ def describe_topic(
     topic: str,
     count_unused: Callable[[PartitionKey], int] | None,
     comparisons: Sequence[Comparison],
-    *,
-    may_have_expired: bool,
 ) -> Iterator[Leftover]:
     """Yield the leftover records of one topic of a backup, if it has any.
 
@@ -111,7 +111,7 @@ def describe_topic(
                 "probably from before a deletion of the topic, because all its groups were deleted"
             )
         text = f'{format_quantity(count, "record")} of "{topic}", {reason}'
-        # In the same log, the records lie after its end or may have expired. The partition's own
+        # In the same log, the records lie after its end or before its start. The partition's own
         # report covers both cases, so the leftover must not count as a further loss.
         deliberate = relation == "same" or comparison.is_backup_an_ancestor
         begins_earlier = comparison.backup_begins_earlier(topic)
@@ -125,10 +125,24 @@ def describe_topic(
             text=text,
             was_removed_on_purpose=deliberate,
             records=count,
-            may_have_expired=may_have_expired and relation == "same",
+            cause=_find_cause(comparison, topic) if relation == "same" else None,
             precedes_log=precedes_log,
             needs_confirmation=precedes_log and comparison.needs_confirmation(topic),
         )
+
+
+def _find_cause(comparison: Comparison, topic: str) -> Cause | None:
+    """Return why the logs lack records of the backup that may not come back, except retention."""
+    for key in comparison.backup_partitions[topic]:
+        ours = comparison.plan.partitions.get(key)
+        theirs = comparison.backup.plan.partitions[key].log
+        removals = ours.log.removals if ours else ()
+        stop = min(find_first_restorable(removals), theirs.log_end)
+        for item in reversed(removals):
+            is_in_backup = max(item.first, theirs.log_start) < min(item.end, stop)
+            if is_in_backup and item.cause != "retention":
+                return item.cause
+    return None
 
 
 def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:

@@ -60,21 +60,6 @@ class EarlierReads:
             offsets.append(self._last_commits[gap])
         return max([part.first, self._find_start(group, key), *offsets])
 
-    def find_first_unread_under_retention(
-        self, comparison: Comparison, group: str, key: PartitionKey
-    ) -> int:
-        """Return the first offset of a backup that retention may have taken before the group.
-
-        Retention can run many times, so a later commit can follow a jump. But a consumer jumps only
-        to the base of a segment, so it has read up to any commit before the next base.
-        """
-        log = comparison.backup.plan.partitions[key].log
-        in_backup = self._get_offset_in_backup(comparison, group, key)
-        first = max(log.log_start, self._find_start(group, key), in_backup)
-        bases = (scan.segment.base for scan in log.segments)
-        next_base = min((base for base in bases if base > first), default=log.log_end)
-        return max([first, *self._list_commits_below(group, key, next_base)])
-
     def find_gap_end(self, key: PartitionKey, part: FilledRange) -> int | None:
         """Return the base of the segment after ``part``, if the part lies between segments."""
         partition = self._plan.partitions.get(key)
@@ -185,7 +170,6 @@ def warn_of_passed_records(passed: Sequence[PassedRange], *, are_committed: bool
         "Groups have already passed records that the recovery restores: "
         f"{safe_text(format_names(list(places), places))}. "
         "If a group read there after the damage, it missed them or got a damaged version. "
-        "If retention has deleted them, the broker's log names the groups that had not read them. "
         "The application can process missed records from the files of the salvage, which have "
         f"these offsets, and whose {FILE_NAME} lists them all under `passed_records`. "
         "First check which of them its own data lacks, because a group that had read them in "

@@ -151,7 +151,8 @@ def _fill_from_journal(
 ) -> None:
     """Add the copies whose place is proven to a log, and to its runs in the survey."""
     try:
-        if not (records := place_copies(log, parts, vanished, is_serial=survey.is_serial)):
+        placed = place_copies(log, parts, vanished, is_serial=survey.is_serial)
+        if not (records := [it for it in placed if it.offset >= log.first_restorable]):
             return
         copies = JournalSegment(log.key, records)
         wrong = check_copies(log, [copies], copies.extents)[CHANGED]

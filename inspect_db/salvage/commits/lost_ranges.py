@@ -31,10 +31,8 @@ class LostRanges:
                 self._add(gap.first, OPEN_END if gap.last + 1 == log.end else gap.last + 1)
         if may_be_short or _has_lost_end(log):
             self._add(log.end, OPEN_END)
-        #: Retention has removed the offsets below this one.
-        self.expired_below = max(
-            (gap.last + 1 for gap in log.gaps if gap.reason == "expired"), default=0
-        )
+        #: Retention has, or may have, removed offsets below this one.
+        self.expired_below = log.first_restorable
 
     def _add(self, start: int, stop: int) -> None:
         if self.ranges and self.ranges[-1].stop >= start:

@@ -1,10 +1,10 @@
-"""Explain the offsets of a partition that have no record: expired, compacted, damaged or missing.
+"""Explain the offsets of a partition that have no record, such as expired or damaged ones.
 
 ``log`` calls this with the *extents* of a partition, which are its runs of readable records.
 
 The reason tells the user whether records were lost. It depends on where the offset belongs::
 
-    before the first segment         expired if retention can apply, or else missing
+    before the first segment         as the log's removals say (``replay.checks.log_start``)
     in a segment whose log is gone   missing
     in unreadable bytes              damaged, or later_release for a newer record format
     in a changed record              damaged, as a gap of its own
@@ -15,13 +15,15 @@ Source: docs/spec/segments.md, sections 12 and 13.
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Sequence
+from typing import Final
 
 import numpy as np
+from msgspec import structs
 
-from cursus import layout
-from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.metadata.log_start import Cause, Removal, StartRecord
 from cursus.formats.recovery.salvage_report import Gap, Reason
-from cursus.replay.losses import never_loses_log_start
+from cursus.replay.checks.log_start import explain_start
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.survey.partition_files import PartitionListing
 from inspect_db.salvage.reading.extents import (
     Extents,
@@ -29,52 +31,58 @@ from inspect_db.salvage.reading.extents import (
 )
 from inspect_db.salvage.reading.frames import Segment
 
-
-def _can_head_expire(
-    segments: Sequence[Segment], definition: TopicDefinition | None, *, predates_manifests: bool
-) -> bool:
-    """Can retention have removed the offsets before the first segment?"""
-    refs = [segment.ref for segment in segments]
-    if predates_manifests:
-        # The releases that named segments by a serial number had no retention. Those that renamed
-        # expired segments to .deleted never removed them. In both cases, no file may be absent.
-        return bool(refs) and not any(ref.deleted or ref.number is not None for ref in refs)
-    if definition is None or all(ref.deleted for ref in refs):
-        return False
-    return not never_loses_log_start(definition, internal=definition.name == layout.INTERNAL_TOPIC)
+_REASONS: Final[dict[Cause, Reason]] = {
+    "retention": "expired",
+    "lost": "missing",
+    "accepted_loss": "accepted_loss",
+    "unknown": "unknown",
+}
 
 
 class GapClassifier:
     """Finds the reason for a gap from the segment that should hold its offsets.
 
-    ``predates_manifests`` means that the release that wrote the log stored no topic definitions.
-    An incremental archive leaves files out, so a segment that it lacks has not expired.
+    ``is_exempt`` means that no offset can be gone on purpose, unless the start ``record`` says so.
     """
 
     def __init__(
         self,
         segments: Sequence[Segment],
         files: PartitionListing,
-        definition: TopicDefinition | None,
+        record: StartRecord | None,
         *,
         changed: Collection[int],
-        predates_manifests: bool,
-        is_incremental_archive: bool,
+        is_exempt: bool,
     ) -> None:
         self._live_segments = {item.ref.base: item for item in segments if not item.ref.deleted}
         # The holes of each live segment, which are byte ranges without a readable record.
         self._holes_by_base = {
             base: sorted(item.list_holes()) for base, item in self._live_segments.items()
         }
-        self._head_can_expire = not is_incremental_archive and _can_head_expire(
-            segments, definition, predates_manifests=predates_manifests
-        )
         compacted_bases = {marker.base or 0 for marker in files.list_markers_of_lost_logs()}
         log_bases = {it.base for it in files.logs + files.deleted}
         #: The base offsets of segments whose log is gone, although other files of them remain.
         self.vanished_bases = {*files.indexes, *compacted_bases} - log_bases
         self.segment_bases = sorted({*self._live_segments, *self.vanished_bases})
         self._borders = sorted({*self.segment_bases, *changed, *(it + 1 for it in changed)})
+        #: Retention may have run, and the directory has no record of it.
+        self.lacks_start_record = record is None and not is_exempt
+        # A file that is left of a lost segment shows that the log began no later.
+        start = min(self.segment_bases, default=record.start if record else 0)
+        #: Why the offsets before the first segment are gone.
+        self.removals: Sequence[Removal] = explain_start(record, start, is_exempt=is_exempt)
+
+    def adopt_removals(self, copy: CheckedLog) -> None:
+        """Take from a copy of this log what the directory's own start record would have said."""
+        record = copy.start_record
+        if not self.segment_bases:
+            self.removals = record.removals if record else copy.removals
+        elif record:
+            # Retention can have gone on after the copy was made, so the copy proves no loss.
+            self.removals = [
+                structs.replace(it, cause="unknown") if it.cause == "lost" else it
+                for it in explain_start(record, self.segment_bases[0])
+            ]
 
     def find_gaps(self, extents: Extents, end: int) -> Iterator[Gap]:
         """Yield the gaps from 0 up to ``end``. ``extents`` are ordered by offset.
@@ -96,10 +104,14 @@ class GapClassifier:
 
     def _explain_range(self, start: int, stop: int) -> Iterator[Gap]:
         """Split a range at segments and changed records, and yield each part with its reason."""
+        for item in self.removals:
+            if start < (border := min(item.end, stop)):
+                yield Gap(start, border - 1, _REASONS[item.cause])
+                start = border
         while start < stop:
             next_border = bisect_right(self._borders, start)
             border = min([stop, *self._borders[next_border : next_border + 1]])
-            reason: Reason = "expired" if self._head_can_expire else "missing"
+            reason: Reason = "missing"
             if next_index := bisect_right(self.segment_bases, start):
                 reason = self._find_reason(self.segment_bases[next_index - 1], start)
             yield Gap(start, border - 1, reason)

@@ -36,8 +36,11 @@ from cursus.formats.recovery.salvage_report import (
 )
 from cursus.formats.segment.record_checksums import Slot
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.log_start import read_start_record
 from cursus.replay.checks.lost_end import KnownEnd
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.losses import find_first_restorable, never_loses_log_start
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
@@ -132,8 +135,6 @@ class Log:
         # What backups have supplied, and why they could not supply more. ``backfill`` sets these.
         self.filled_ranges: list[FilledRange] = []
         self.fill_refusals: list[str] = []
-        #: A backup has records below this offset, but retention may have removed them from the log.
-        self.possibly_expired_below = 0
         #: The aggregates whose lost events stay lost, because newer ones have their versions.
         self.overtaken_aggregates: set[str] = set()
         self.filled_holes: set[Hole] = set()
@@ -150,19 +151,15 @@ class Log:
         self.rejected_backup_records: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
         self.key_source_end = 0
+        if startup_log:
+            record = startup_log.start_record
+        else:
+            record = read_start_record(evidence, *key, plan.find_lifecycle_epoch(topic))
         self.gap_classifier = GapClassifier(
-            self.own_segments,
-            listing,
-            definition,
-            changed=self.changed,
-            predates_manifests=predates_manifests(plan),
-            is_incremental_archive=is_incremental(plan),
+            self.own_segments, listing, record, changed=self.changed, is_exempt=self._is_exempt()
         )
-        # What backups have shown about the gaps: which ones compaction explains, from which offset
-        # nothing can have expired, and below which offset everything has.
+        # The gaps that compaction explains, according to backups.
         self._compacted_gaps: list[Gap] = []
-        self._first_unexpired = layout.MAX_OFFSET + 1
-        self._expired_in_backup = 0
         self.unread_bytes = sum(item.unread_bytes for item in self.own_segments)
         self._update_gaps()
         #: The gaps before any filling on which a broker can have run. No broker starts on damage
@@ -171,17 +168,20 @@ class Log:
         if listing.logs and not (internal or self.is_older_release):
             last_base = listing.logs[-1].base or 0
             self.gaps_between_segments = [
-                it
-                for it in self.gaps
-                if it.reason in {"missing", "expired"} and it.last < last_base
+                it for it in self.gaps if it.reason == "missing" and it.last < last_base
             ]
+
+    @property
+    def first_restorable(self) -> int:
+        """No backup and no journal may fill an offset below this one."""
+        return find_first_restorable(self.gap_classifier.removals)
 
     def list_possible_restarts(self) -> list[int]:
         """Return the offsets at which a start can have continued this log after a lost end.
 
         The checkpoint lags after a kill, so such a loss can be larger than the gap before them.
         """
-        return [gap.last + 1 for gap in self.gaps_between_segments if gap.is_loss]
+        return [gap.last + 1 for gap in self.gaps_between_segments]
 
     def read_records(self, extents: Extents) -> Iterator[tuple[Extent, Record]]:
         """Each record of ``extents``, with its extent."""
@@ -286,8 +286,7 @@ class Log:
         self.segments += segments
         self.trusted_extents = self._sort_by_offset(np.concatenate([self.trusted_extents, extents]))
         self._compacted_gaps += compacted
-        # Retention removes the oldest records first, and it has not removed these.
-        self.rule_out_expiry(int(extents["offset"].min(initial=layout.MAX_OFFSET)))
+        self._update_gaps()
 
     def add_journal_records(self, records: Sequence[Record]) -> None:
         """Fill lost offsets with the journal's copies, which then count like those of a backup."""
@@ -323,14 +322,9 @@ class Log:
         """Return the trusted extents that come from backups."""
         return self.trusted_extents[self.trusted_extents["segment"] >= len(self.own_segments)]
 
-    def rule_out_expiry(self, start: int) -> None:
-        """Count the offsets without a record as missing from ``start`` on, and not as expired."""
-        self._first_unexpired = min(self._first_unexpired, start)
-        self._update_gaps()
-
-    def accept_expiry(self, stop: int) -> None:
-        """Count the missing offsets below ``stop`` as expired, because a backup shows that."""
-        self._expired_in_backup = stop
+    def adopt_removals(self, copy: CheckedLog) -> None:
+        """Explain the start of the log by a copy of it, because its own start record is gone."""
+        self.gap_classifier.adopt_removals(copy)
         self._update_gaps()
 
     def forget_repaired_damage(self) -> None:
@@ -369,10 +363,23 @@ class Log:
 
     # -- the directory's own files ---------------------------------------------------------
 
+    def _is_exempt(self) -> bool:
+        """Is it certain, even without a start record, that retention has removed no segment?"""
+        if is_incremental(self.plan):
+            return True  # such an archive leaves files out
+        if predates_manifests(self.plan):
+            # The releases that named segments by a serial number had no retention. Those that
+            # renamed expired segments to .deleted never removed them.
+            refs = [segment.ref for segment in self.own_segments]
+            return any(ref.deleted or ref.number is not None for ref in refs)
+        # The definition can come from a backup, which the startup check has not seen.
+        return never_loses_log_start(self.definition, internal=self.files.internal)
+
     def _update_gaps(self) -> None:
         """Recompute ``end`` and ``gaps`` from the trusted extents."""
         records_end = max(self.trusted_end, max(self.changed, default=-1) + 1)
-        self.end = max([self.hwm, *self.gap_classifier.segment_bases, records_end])
+        starts = (*self.gap_classifier.segment_bases, self.first_restorable)
+        self.end = max(self.hwm, records_end, *starts)
         extents = self.trusted_extents
         if self._compacted_gaps:
             # Add the compacted ranges as extents, so that they are not classified again.
@@ -381,15 +388,7 @@ class Log:
             removed["record_count"] = [gap.last - gap.first + 1 for gap in self._compacted_gaps]
             extents = np.concatenate([extents, removed])
             extents = extents[np.argsort(extents["offset"], kind="stable")]
-        gaps = [*self._compacted_gaps]
-        for gap in self.gap_classifier.find_gaps(extents, self.end):
-            # Backups can correct the reason in both directions.
-            parts = _split_gap(gap, self._expired_in_backup) if gap.reason == "missing" else [gap]
-            for part in parts:
-                if part.reason == "expired":
-                    gaps += _split_gap(part, self._first_unexpired)
-                else:
-                    gaps.append(part)
+        gaps = [*self._compacted_gaps, *self.gap_classifier.find_gaps(extents, self.end)]
         self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
 
     def _collect_extents(self, *, deleted: bool) -> Extents:
@@ -450,11 +449,3 @@ def group_filled_ranges(extents: Extents, origin: str) -> list[FilledRange]:
 def _find_offset_after(extents: Extents) -> int:
     """Return the offset after the last extent, or 0 if there is none."""
     return int(get_last_offsets(extents[-1:])[0]) + 1 if len(extents) else 0
-
-
-def _split_gap(gap: Gap, first_unexpired: int) -> Iterator[Gap]:
-    """Split a gap into its expired part and its missing part."""
-    if gap.first < first_unexpired:
-        yield Gap(gap.first, min(gap.last, first_unexpired - 1), "expired")
-    if gap.last >= first_unexpired:
-        yield Gap(max(gap.first, first_unexpired), gap.last, "missing")

@@ -34,7 +34,13 @@ from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.schema import SLOT_COLUMNS, schema_objects
-from inspect_db.values import from_name, from_number, from_number_or_none
+from inspect_db.values import (
+    from_name,
+    from_number,
+    from_number_or_none,
+    to_sql_name,
+    to_sql_number,
+)
 
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
@@ -62,6 +68,10 @@ select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, s.siz
     lead(s.base_offset) over (partition by s.topic, s.partition order by f.path) as next_base
 from segments as s join files as f using (file_id)
 where s.state = 'live'
+"""
+_ALL_EXPIRED: Final = """
+select min(cause = 'retention') and max(last_offset) >= ?4 from removals
+where topic = ?1 and partition = ?2 and last_offset >= ?3 and first_offset <= ?4
 """
 
 
@@ -135,7 +145,8 @@ def find_changes(pair: Pair, histories: Histories) -> Iterator[Change]:
         histories.add(topic, partition, outcome, has_equal_files=has_equal_files)
         if has_same_logs and reuse != "always":  # the digests have compared all but the times
             pair.notes = earlier_notes
-        yield from _describe_outcome(topic, partition, outcome)
+        has_expired = reuse == "content" and _has_expired(pair.b, topic, partition, outcome.only_a)
+        yield from _describe_outcome(topic, partition, outcome, has_expired=has_expired)
 
 
 def _find_other_checksums(a: list[_Segment], b: list[_Segment]) -> set[object]:
@@ -414,7 +425,17 @@ def _create_payload_reader(
     return read_payload
 
 
-def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[Change]:
+def _has_expired(side: Side, topic: str, partition: int, offsets: Offsets) -> bool:
+    """Does the start record of this side prove that retention has deleted all these offsets?"""
+    if not offsets.count:
+        return False
+    bounds = map(to_sql_number, (offsets.ranges[0][0], offsets.last))
+    return next(side.query(_ALL_EXPIRED, to_sql_name(topic), partition, *bounds))[0] == 1
+
+
+def _describe_outcome(
+    topic: str, partition: int, outcome: Outcome, *, has_expired: bool
+) -> Iterator[Change]:
     subject = "internal_records" if topic == INTERNAL_TOPIC else "records"
     for offsets, in_a, in_b, template in (
         (outcome.only_a, True, False, "loses {}"),
@@ -437,6 +458,8 @@ def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[
                 " and ".join(format_quantity(n, noun) for noun, n in amounts.items() if n)
             )
             message = f"{topic}/{partition} {what}: {_format_ranges(offsets, MAX_RANGES)}"
+            if has_expired and not in_b:
+                message += " (retention has deleted these offsets in B)"
             yield Change(subject, key, values if in_a else None, values if in_b else None, message)
 
 

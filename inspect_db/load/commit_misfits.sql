@@ -11,6 +11,7 @@ exists (
             and p.unreachable_records = 0 and not exists (
                 select 1 from damage as d
                 where (d.topic, d.partition) = (p.topic, p.partition) and d.kind <> 'corrupt'
+                  and d.last_offset >= p.base_offset
             )
     )
 )

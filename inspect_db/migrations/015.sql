@@ -1,4 +1,4 @@
--- adds: group_lives(grown_from) restores(kind)
+-- adds: group_lives(grown_from) restores(kind) removals
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length
@@ -93,6 +93,15 @@ drop table corrupt_offsets;
 update partitions as p set damaged_offsets = damaged_offsets + c.records
 from (select topic, partition, sum(records) as records from damage where kind = 'corrupt' group by 1, 2) as c
 where (c.topic, c.partition) = (p.topic, p.partition) and typeof(damaged_offsets) = 'integer';
+
+-- No earlier schema has why a log begins late. It has only the losses where retention cannot apply.
+create table removals as
+select topic, partition, 0 as first_offset, @minus(base_offset, 1) as last_offset, iif(exists (
+    select 1 from damage as d
+    where (d.topic, d.partition, d.first_offset, d.kind) = (p.topic, p.partition, 0, 'missing')
+), 'lost', 'unknown') as cause, null as removed_at, null as exceeded_limit
+from partitions as p
+where base_offset > 0;
 
 -- The lag of a group now includes the records after damage. The stored causes stay.
 drop table if exists _group_totals;

@@ -176,7 +176,8 @@ def _convert_partition(
         if not deleted:
             live_segments.append(segment)
             counts_are_exact = counts_are_exact and (has_records or is_one_run)
-    log = analyse_offsets(live_segments, starts_at_zero=starts_at_zero, hwm=hwm)
+    lost = [(0, it.scan.segment.base - 1) for it in live_segments[:1] if starts_at_zero]
+    log = analyse_offsets(live_segments, lost=lost, hwm=hwm)
     copy.execute(
         "insert into _log_ends values (?, ?, ?, ?, ?)",
         (*key, *map(to_sql_number, (log.log_end, log.count("missing"), log.count("damaged")))),

@@ -152,16 +152,15 @@ NO_LOG: Final = PartitionOffsets(
 def analyse_offsets(
     segments: Sequence[LiveSegment],
     *,
-    starts_at_zero: bool,
+    lost: Iterable[tuple[int, int]],
     hwm: int | None,
     changed: Iterable[int] = (),
 ) -> PartitionOffsets:
     """Find the missing, unreachable, damaged and corrupt offsets of a partition.
 
-    ``segments`` are its live segments in the order of their base offsets. ``starts_at_zero`` means
-    that retention never removes the start of the log, so the log must begin at offset 0. ``hwm`` is
-    the high watermark in the checkpoint. ``changed`` has the offsets of the records that do not
-    match their checksums.
+    ``segments`` are its live segments in the order of their base offsets. ``lost`` has the first
+    and last offset of each loss before them. ``hwm`` is the high watermark in the checkpoint.
+    ``changed`` has the offsets of the records that do not match their checksums.
     """
     if not segments:
         return NO_LOG
@@ -184,13 +183,12 @@ def analyse_offsets(
     ]
     if not segments[-1].scan.segment.size:
         ends.append(last_base)
-    # Every offset in this range is missing, unless a record, damage or compaction explains it.
-    start = 0 if starts_at_zero else base
-    stop = max(ends)
+    # Every offset in these ranges is missing, unless a record, damage or compaction explains it.
+    expected = [*lost, (base, max(ends) - 1)]
     explained = Intervals.union(
         reachable, offsets_after_error, damaged, Intervals.from_pairs(_compacted_ranges(segments))
     )
-    missing = Intervals.from_pairs([(start, stop - 1)] if start < stop else ()).without(explained)
+    missing = Intervals.from_pairs(it for it in expected if it[0] <= it[1]).without(explained)
     corrupt = Intervals.from_pairs((offset, offset) for offset in changed).without(
         Intervals.union(missing, unreachable, damaged)
     )

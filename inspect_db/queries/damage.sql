@@ -5,6 +5,7 @@
 --   its file, so no broker reads it, but `inspect-db dump` shows it. A `damaged` record cannot be
 --   decoded. A `corrupt` record does not match its checksum, so a broker does not serve it.
 --   Damaged and unreachable records at the end of a log may never have been acknowledged.
+--   Lost first segments are `missing` too. The table `removals` has all that precedes a log's start.
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,

@@ -2,7 +2,7 @@
 -- question: Which producers are in a checkpoint file but have no records in the log?
 -- occasion: transactions and producers
 -- answer: producer
--- how to read: Retention removed the records of these producers. Without the checkpoint file, a
+-- how to read: The log no longer has the records of these producers. Without the checkpoint file, a
 --   broker would accept a record twice if one of these producers sent it again.
 select
     topic,

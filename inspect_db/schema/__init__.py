@@ -32,8 +32,6 @@ from typing import Any, Final, Protocol
 
 import apsw
 
-from cursus.settings.logs import ASSUMED_RETENTION_HOURS
-
 
 class SqlConnection(Protocol):
     """The methods that ``apsw`` and ``sqlite3`` connections share."""
@@ -135,11 +133,6 @@ def _expand_is_in_history(state: str) -> str:
     return f"{state} <> 'deleted'"
 
 
-def _expand_assumed_retention(hours: str) -> str:
-    """Return SQL for the retention of a topic in hours. No file has the broker's own setting."""
-    return f"coalesce(nullif({hours}, 0), {ASSUMED_RETENTION_HOURS})"
-
-
 def read_sql_script(folder: str, name: str) -> str:
     """The SQL in a file of the package."""
     return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))
@@ -153,7 +146,6 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
     "life": _expand_life,
     "begins_batch": _expand_begins_batch,
     "is_in_history": _expand_is_in_history,
-    "assumed_retention": _expand_assumed_retention,
     "include": read_sql_script,
 }
 _MACRO_CALL: Final = re.compile(rf"@({'|'.join(_MACROS)})\(([^()]+)\)")

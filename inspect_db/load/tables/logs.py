@@ -1,4 +1,4 @@
-"""Write the tables of topics, partitions and segments, and of missing or damaged offsets.
+"""Write the tables of topics, partitions and segments, and of removed or damaged offsets.
 
 :mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check. A
 record is *reachable* if a broker can read it, because no error precedes it in its segment.
@@ -18,13 +18,16 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue.findings import Finding
+from cursus.formats import timestamps
+from cursus.formats.metadata.log_start import Removal
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changed_records import RECORD_CHANGED, find_changed_frames
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.checkpoints import check_hwm
+from cursus.replay.checks.log_start import explain_start
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, SegmentScan
-from cursus.replay.losses import never_loses_log_start
+from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.survey.topics import TopicStorage
 from inspect_db.load.scan.cache import Summary
@@ -159,7 +162,11 @@ def compute_log_offsets(
         logs.readable_prefixes.update((item.scan.segment.path, item.readable) for item in live)
         logs.offsets[key] = analyse_offsets(
             live,
-            starts_at_zero=_starts_at_zero(log, plan.manifest.by_name.get(log.topic)),
+            lost=[
+                (it.first, it.end - 1)
+                for it in _list_removals(plan, log)
+                if it.cause in {"lost", "accepted_loss"}
+            ],
             hwm=hwm.written,
             changed=_list_changed_offsets(evidence, log),
         )
@@ -182,11 +189,14 @@ def _list_changed_offsets(evidence: Evidence, log: CheckedLog) -> set[int]:
     return offsets
 
 
-def _starts_at_zero(log: CheckedLog, definition: TopicDefinition | None) -> bool:
-    """Return whether the log must start at offset 0, because retention does not apply to it."""
+def _list_removals(plan: Plan, log: CheckedLog) -> tuple[Removal, ...]:
+    """Return why the offsets before the start of a log are gone."""
+    if is_incremental(plan):  # an earlier archive can have the first segments
+        return explain_start(None, log.log_start)
     # The oldest releases named segments by a counter instead of an offset, and had no retention.
-    numbered = bool(log.segments) and log.segments[0].segment.number is not None
-    return numbered or never_loses_log_start(definition, internal=log.internal)
+    if log.segments and log.segments[0].segment.number is not None:
+        return explain_start(None, log.log_start, is_exempt=True)
+    return log.removals
 
 
 def load_partitions(
@@ -218,6 +228,22 @@ def load_partitions(
             }
             for (topic, partition), offsets in logs.offsets.items()
             for kind, first, last in offsets.damage
+        ),
+    )
+    writer.insert(
+        "removals",
+        (
+            {
+                "topic": topic,
+                "partition": number,
+                "first_offset": it.first,
+                "last_offset": it.end - 1,
+                "cause": it.cause,
+                "removed_at": it.removed_at and timestamps.from_datetime(it.removed_at),
+                "exceeded_limit": it.limit,
+            }
+            for (topic, number), partition in plan.partitions.items()
+            for it in _list_removals(plan, partition.log)
         ),
     )
 

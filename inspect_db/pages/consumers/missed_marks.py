@@ -38,7 +38,8 @@ with chosen as materialized (select * from consumer_groups where {chosen})
 select group_name, min(certainty)
 from (with consumer_groups as (select * from chosen) select * from ({query}
 ))
-where certainty <> 'unknown' and reason in ('retention', 'missing') group by group_name
+where certainty <> 'unknown' and reason in ('retention', 'removed', 'missing')
+group by group_name
 """
 
 

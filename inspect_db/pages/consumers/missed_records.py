@@ -30,8 +30,10 @@ TABLES: Final = (
     *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
     *("committed_offsets", "partitions", "snapshots", "snapshot_offsets", "consumer_groups"),
     *("findings", "_base_offsets", "_consumer_records", "_group_totals", "_histories"),
-    "lifecycle_records",
+    *("lifecycle_records", "removals"),
 )
+#: The reasons for records that precede the start of a log, and are not known to be lost.
+_REMOVED: Final = ("retention", "removed")
 #: Number of steps on the page.
 MAX_STEPS: Final = 5
 #: This many of the largest steps are examined. After compaction, the first step of each partition
@@ -94,7 +96,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
     """Return the results of ``never_received`` and ``forward_steps`` for a group.
 
     ``undecided`` has the ranges that the group may or may not have read, and ``ended_epochs`` has
-    those from its earlier epochs. ``possibly_missed`` is ``undecided`` without ordinary retention.
+    those from its earlier epochs. ``possibly_missed`` is ``undecided`` without ordinary removals.
     ``stood_still`` has those in which the group made no commit for longer than the retention.
     If ``min_step`` is above 1, smaller steps were not searched.
     """
@@ -118,7 +120,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
     possibly_missed = [
         item
         for item in undecided
-        if item["reason"] != "retention" or (item["topic"], item["partition"]) in leaps
+        if item["reason"] not in _REMOVED or (item["topic"], item["partition"]) in leaps
     ]
     stood_still = [item for item in undecided if item["stood_still_hours"] is not None]
     unassigned_counts = [
@@ -198,7 +200,7 @@ def _select_notable_steps(
         return median_low(sizes or [0])
 
     locate = itemgetter("topic", "partition", "first_offset")
-    missed = {locate(item) for item in missed_ranges if item["reason"] == "retention"}
+    missed = {locate(item) for item in missed_ranges if item["reason"] in {*_REMOVED, "missing"}}
     for step in steps:
         is_one_move = step["kind"] != "several_commits" and not step["at_start"]
         if is_one_move and step["removed"] and locate(step) in missed:

@@ -335,9 +335,9 @@ def describe_partition(
             )
             or _UNKNOWN_BLOCKING
         ),
-        **(
-            read_if_available(lambda: _list_damage(connection, topic_partition))
-            or {"damage": None, "damage_total": None}
+        **_list_ranges(connection, "damage", "kind, records", topic_partition),
+        **_list_ranges(
+            connection, "removals", "cause, removed_at, exceeded_limit", topic_partition
         ),
         **(
             read_if_available(lambda: _list_committed(connection, topic_partition))
@@ -352,19 +352,17 @@ def describe_partition(
     }
 
 
-def _list_damage(
-    connection: SqlConnection, topic_partition: tuple[SqlName, int | str]
+def _list_ranges(
+    connection: SqlConnection, table: str, columns: str, topic_partition: tuple[SqlName, int | str]
 ) -> JsonObject:
-    source = "from damage where topic = ? and partition = ?"
-    return {
-        "damage": fetch_all(
-            connection,
-            f"select kind, first_offset, last_offset, records {source} "
-            f"order by first_offset limit {LIST_LIMIT}",
-            topic_partition,
-        ),
-        "damage_total": fetch_int(connection, f"select count(*) {source}", topic_partition),
-    }
+    """List the first ranges of offsets that a table has for a partition, with further columns."""
+    source = f"from {table} where topic = ? and partition = ?"
+    sql = f"select first_offset, last_offset, {columns} {source} order by 1 limit {LIST_LIMIT}"
+    ranges = read_if_available(lambda: fetch_all(connection, sql, topic_partition))
+    if ranges is None:
+        return {table: None, f"{table}_total": None}
+    total = fetch_int(connection, f"select count(*) {source}", topic_partition)
+    return {table: ranges, f"{table}_total": total}
 
 
 _COMMITTED_KEYS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
@@ -414,7 +412,10 @@ def read_diagram_data(connection: SqlConnection, name: SqlName, number: int | st
     topic_partition = (name, number)
     # Each query fills in the ``{}`` with its own sort order.
     where = f"where topic = ? and partition = ? order by {{}} limit {MAX_DRAWN}"
-    damage = f"select kind, first_offset, last_offset from damage {where.format('first_offset')}"
+    # A loss that retention has passed can be so far back that the log would shrink to a line.
+    recent = "select d.* from damage as d join partitions as p using (topic, partition) "
+    recent += "where d.last_offset + 1 >= p.base_offset + 0"
+    damage = f"select kind, first_offset, last_offset from ({recent}) {where.format('2')}"
     committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"
     return {
         "segments": fetch_all(

@@ -364,7 +364,7 @@ _EARLY_TRANSACTIONS: Final = Limit(
     tables=("incomplete_transactions",),
     queries=(),
     sql=_read_sql("early_transactions"),
-    text="the oldest records of topic{s} {names} are gone, usually because of retention. "
+    text="the oldest records of topic{s} {names} are gone (see the table removals). "
     "Transactions that wrote them may be incomplete too.",
 )
 #: An *orphan* is a topic directory that the manifest does not declare. If the manifest itself is

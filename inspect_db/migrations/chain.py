@@ -12,6 +12,7 @@ from dataclasses import replace
 import apsw
 
 from cursus.catalogue import FINDINGS
+from inspect_db.check.judgement import complete_stored_verdict
 from inspect_db.migrations import SCHEMA_VERSION, SCRIPTS
 from inspect_db.migrations.names import Definition, list_columns, list_definitions, read_script
 from inspect_db.migrations.user_objects import UserObjects
@@ -40,6 +41,7 @@ def write_migrated(original: apsw.Connection, target: str) -> list[str]:
         copy.pragma("writable_schema", True)
         user_objects = UserObjects(copy, current)
         _migrate(copy, current, user_objects)
+        complete_stored_verdict(copy)  # before schema 15, a possible loss did not count
         with copy:
             user_objects.keep_lost_columns(original)
             user_objects.restore()

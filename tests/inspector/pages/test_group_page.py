@@ -148,6 +148,7 @@ def test_a_pause_beyond_the_retention_is_named_first(tmp_path):
     topics = {"a-healthy": "orders", "b-idle": "retries", "c-short": "orders", "d-stood": "orders"}
     for topic in ("orders", "retries"):
         world.create(topic)
+        world.storage.alter_topic(topic, {"retention_hours": 48, "retention_bytes": 0})
     for group, topic in topics.items():
         world.register(group, topic)
 
@@ -170,8 +171,8 @@ def test_a_pause_beyond_the_retention_is_named_first(tmp_path):
     site = Site({"a": tmp_path / "a.db"})
     first, *others = site.json("/a/query-never_received.json?_shape=array")
     assert (first["group_name"], first["certainty"]) == ("d-stood", "unknown")
-    assert first["stood_still_hours"] > 168
-    assert "the retention of 168 hours" in first["pause"]
+    assert first["stood_still_hours"] > 48
+    assert "the retention of 48 hours" in first["pause"]
     assert first["first_offset"] <= min(lost) <= max(lost) <= first["last_offset"]
     assert {it["stood_still_hours"] for it in others} == {None}
     assert {it["group_name"] for it in others} == set(topics)

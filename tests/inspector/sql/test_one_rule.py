@@ -228,7 +228,7 @@ def test_a_whole_journal_shows_which_topics_had_transactions(tmp_path):
 def test_a_note_gives_the_cause_for_each_topic_once(database):
     sql = "select 1 from records, committed_records where 'orders' = 'outbox'"
     (note,) = [note for note in database.sql(sql).notes if "no longer in the log" in note]
-    assert '"orders" (probably retention), "outbox" (truncation), ' in note
+    assert '"orders" (retention), "outbox" (truncation), ' in note
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from dataclasses import fields
 from importlib.resources import files
 from random import Random
 
+import msgspec
 import pytest
 from support.browse_help import Site
 from support.stored_databases import (
@@ -21,7 +22,10 @@ from support.topic_epochs import SECOND, World, run_random_actions
 
 import inspect_db
 from cursus import layout
-from cursus.formats.metadata import later_manifest, manifest
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.metadata import later_manifest, log_start, manifest
+from cursus.formats.record import Record
+from inspect_db import diff
 from inspect_db.schema import expand
 
 
@@ -190,6 +194,60 @@ def test_only_a_group_that_leapt_has_probably_missed_records(
         steps = pick(database.query("forward_steps", group="billing"), "at_start may_be_start")
     assert max(never) == (99, certainty)
     assert steps[0] == start
+
+
+def test_only_the_start_record_says_why_first_segments_are_gone(world):
+    """Retention deletes 0 to 9, then 10 to 19 are lost, and then retention deletes 20 to 29."""
+    log_dir, path = world.directory, world.directory.with_name("a.db")
+    record, backup = log_dir / "orders/partition_0.start", log_dir.with_name("backup")
+    world.create("orders")
+    world.register("billing", "orders")
+    world.close()
+    with BlockingRuntime.start(str(log_dir)) as runtime:
+        for _ in range(4):
+            runtime.storage.publish("orders", 0, [Record(payload=b"x" * 2000)] * 10)
+            runtime.storage.partition("orders", 0).roll()
+
+    def retain(limit):
+        with BlockingRuntime.start(str(log_dir)) as runtime:
+            runtime.storage.alter_topic("orders", {"retention_bytes": limit})
+            runtime.storage.retain("orders", 0)
+
+    def check(missed, damage):
+        inspect_db.build(log_dir, path, update=True)
+        with inspect_db.open(path) as updated, build(log_dir, "new.db") as new:
+            for database in (updated, new):
+                rows = database.query("never_received")
+                assert pick(rows, "first_offset last_offset reason") == missed
+                assert pick(database.query("damage"), "first_offset last_offset kind") == damage
+        changes = diff.compare(str(backup), str(path), 0).changes
+        (line,) = [it.message for it in changes if it.subject == "records"]
+        assert ("retention" in line) == all(it[2] == "retention" for it in missed)
+
+    shutil.copytree(log_dir, backup)
+    retain(70_000)
+    check([(0, 9, "retention")], [])
+    for file in log_dir.glob("orders/partition_0_segment_*010.*"):
+        file.unlink()
+    lost = [(10, 19, "missing")]
+    check([(0, 9, "retention"), *lost], lost)
+    retain(30_000)
+    check([(0, 9, "retention"), *lost, (20, 29, "retention")], lost)
+    line = record.read_bytes().splitlines()[0].replace(b'"lost"', b'"accepted_loss"')
+    record.write_bytes(log_start.encode(msgspec.json.decode(line, type=log_start.StartRecord)))
+    check([(0, 9, "retention"), *lost, (20, 29, "retention")], lost)
+    with inspect_db.open(path) as database:
+        assert database.sql(
+            "select cause, exceeded_limit, removed_at > '2' from removals"
+        ).rows == [
+            ("retention", "retention_bytes=70000", 1),
+            ("accepted_loss", None, 1),
+            ("retention", "retention_bytes=30000", 1),
+        ]
+    assert "accepted loss" in Site({"a": path}).page("/-/cursus/a/topic/orders/0")
+    record.unlink()
+    check([(0, 29, "removed")], [])
+    assert "etention" not in Site({"a": path}).page("/-/cursus/a/group/billing")
 
 
 @pytest.mark.parametrize(("unread", "lag"), [(0, None), (3, 3)])

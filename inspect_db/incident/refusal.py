@@ -61,11 +61,20 @@ def plan_steps(
     """Turn the offers to save these topics from a live copy into steps. Return the others too."""
     saving = [it for it in offers if it.kind in _SAVING_KINDS and it.topic in {*topics, None}]
     steps = [
-        PlannedStep("save", it.text, it.command)
+        PlannedStep("save", _describe_saving(it), it.command)
         for it in saving
         if _list_live_copies([it.backup_path or ""])
     ]
     return [*steps, _BEGIN_ANEW], tuple(it for it in offers if not (steps and it in saving))
+
+
+def _describe_saving(offer: Offer) -> str:
+    if offer.command is None or offer.topic is None:
+        return offer.text
+    return (
+        f'Save the records of "{offer.topic}" from the live copy. Then load them with `cursus '
+        'restore`, as "Restore a deleted topic" in docs/runbook.md says.'
+    )
 
 
 def _list_live_copies(paths: Sequence[str]) -> list[Path]:

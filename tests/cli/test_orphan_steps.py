@@ -9,8 +9,6 @@ import pytest
 from server.running import RunningBroker
 from support.warm_commands import warm_commands
 
-from cursus.cli import storage
-
 DOCS = Path(__file__).parents[2] / "docs"
 
 
@@ -45,4 +43,4 @@ def test_the_steps_for_a_copied_directory(cursus, tmp_path):
     assert sorted(logs.rglob("*")) == files_before
     assert list(tmp_path.iterdir()) == [logs.parent]
     assert sorted(path.name for path in logs.parent.iterdir()) == ["archive", "orphaned"]
-    assert storage.main(["backup", "validate", "--log-dir", str(logs)]) == 0
+    assert run('inspect-db verdict "$dir"')[0] == 0

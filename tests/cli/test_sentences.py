@@ -100,14 +100,17 @@ def test_the_deletion_prompt_names_groups_with_a_pattern(bills, cursus):
 def test_validation_names_checksums_only_if_it_compared_them(
     backup, tmp_path, monkeypatch, capfdbinary
 ):
-    def validate():
-        assert storage.main(["backup", "validate", "--log-dir", backup]) == 0
+    def validate(status=0):
+        assert storage.main(["backup", "validate", "--log-dir", backup]) == status
         return capfdbinary.readouterr().err
 
     assert validate() == b""
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     assert validate().startswith(b"VALID: the backup matches its checksums")
     (tmp_path / "a backup/SHA256SUMS+backup").unlink()
+    assert b"`inspect-db verdict`" in validate(1)
+    for path in tmp_path.glob("a backup/*/*.crc"):
+        path.unlink()
     assert validate().endswith(b"It has no checksums to compare.\n")
 
 

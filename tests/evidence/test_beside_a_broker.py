@@ -114,6 +114,8 @@ def storage_command(*words: str) -> Callable[[str], str]:
         code, out, errors = output(storage.main, *words, "--log-dir", log_dir)
         if "kept changing" in errors:
             return UNDETERMINED
+        if "has no such list" in errors:  # the validation says so only if all else is right
+            return ""
         problems = json.loads(out).get("problems") if out else None
         return "" if code == 0 and not problems else f"{errors} {problems}"
 

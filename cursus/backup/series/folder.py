@@ -69,6 +69,8 @@ class SeriesState(msgspec.Struct, frozen=True):
     #: The suspect backups that do not make later ones suspect: see ``decisions.is_keepable`` and
     #: ``checks.is_repaired``.
     keepable: tuple[str, ...] = ()
+    #: The good backups, which stay members even if they lose all their files.
+    good: tuple[str, ...] = ()
     #: The identity of the live copy at the last good backup; see ``live_losses``.
     live_copy: str = ""
 

@@ -49,7 +49,7 @@ class Nights:
 
     def names(self, below=""):
         names = sorted(os.listdir(self.folder / below))
-        return shorten(" ".join(it for it in names if not it.endswith((".json", ".yaml", ".tmp"))))
+        return shorten(" ".join(it for it in names if not it.endswith((".json", ".tmp"))))
 
     def list_commands(self):
         return re.findall(r": (inspect-db verdict .*)", "\n".join(self.lines))

@@ -71,7 +71,7 @@ def test_the_released_unit_and_this_one_continue_each_other(shop, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop, tmp_path):
+def test_the_printed_verdict_works_in_a_container_and_has_no_token(shop, tmp_path):
     config = tmp_path / "cursus.yaml"
     config.write_text(
         "log_dir: /elsewhere\nenable_sasl: true\nlog_retention_hours: -1\n"
@@ -92,7 +92,7 @@ def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("mistake", "suffix"), [("colour: blue", ""), ("log_retention_days: 30", ".unchecked")]
+    ("mistake", "suffix"), [("colour: blue", ""), ("max_topics: many", ".unchecked")]
 )
 def test_only_a_mistake_in_its_own_settings_leaves_a_backup_unchecked(
     shop, tmp_path, mistake, suffix
@@ -109,9 +109,11 @@ def test_a_run_in_the_image_needs_no_logins_and_can_pass_its_file_on(tmp_path):
     (config := tmp_path / "cursus.yaml").write_text("log_dir: /data\nmax_topics: 5")
     variables = {"BROKER_HOST": "0.0.0.0", "LOG_DIR": "/elsewhere"}
     request = Request("/data", "/series", config_file=str(config), environment=variables)
-    assert (request.list_warnings(), request.has_complete_config_file()) == ((), True)
-    config.write_text("log_dir: /data\ncolour: blue")
-    assert not request.has_complete_config_file()
+    assert (request.list_warnings(), request.find_config_for_verdict()) == ((), str(config))
+    variables["MAX_TOPICS"] = "9"
+    assert request.find_config_for_verdict() is None
+    config.write_text("max_topics: 9\ncolour: blue")
+    assert request.find_config_for_verdict() is None
 
 
 def test_a_run_repeats_the_warnings_about_the_configuration(tmp_path):

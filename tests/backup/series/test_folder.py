@@ -5,7 +5,6 @@ import os
 import random
 import shutil
 from contextlib import suppress
-from dataclasses import asdict
 from itertools import count
 from pathlib import Path
 
@@ -19,12 +18,10 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.series import checks, run
 from cursus.backup.series.decisions import Check, Outcome, Restorable
-from cursus.backup.series.folder import SeriesFolder
 from cursus.backup.series.status import read_status
 from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import Backup
 from cursus.replay.offset_gaps import OffsetGap
-from cursus.settings.load import load
 from cursus.storage.disk.durable import Durable, write_new
 
 PASSED, NO_RESULT, DAMAGE = map(Check, Outcome)
@@ -339,24 +336,13 @@ def test_a_link_in_place_of_the_list_of_gaps_does_not_prevent_backups(nights):
     ]
 
 
-def test_every_saved_setting_is_read_back(tmp_path):
-    settings = asdict(load().config)
-    del settings["sasl_users"], settings["static_consumer_groups"]
-    settings |= {"log_dir": '/d: 😀 "x"\\', "log_min_cleanable_dirty_ratio": 1e-5}
-    loaded = load(file=str(SeriesFolder(tmp_path, Durable(), None).write_settings(settings)))
-    assert ({key: getattr(loaded.config, key) for key in settings}, loaded.warnings) == (
-        settings,
-        (),
-    )
-
-
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_root_gives_what_it_creates_to_the_account_of_the_broker(nights):
     nights.has("1")
     os.chown(nights.log_dir, 65534, 65534)
     nights.run(9, new_series=True)
     owners = {shorten(it.name): it.stat().st_uid for it in nights.folder.glob("[a-z]*")}
-    names = ("broker-settings.yaml", "last-run.json", "series-9", "series.json")
+    names = ("last-run.json", "series-9", "series.json")
     assert owners == dict.fromkeys(names, 65534)
 
 

@@ -128,7 +128,7 @@ def test_a_gap_stays_accepted_after_a_crash_and_more_work(
     ("accident", "arguments", "reason"),
     [
         ("cut", ("rides", -2, 1), "rides/0 has a gap at offsets 17 to 19"),
-        ("remove", ("rides", 0), "rides/0 begins later than in"),
+        ("remove", ("rides", 0), "rides/0 has a gap at offsets 0 to 3"),
         ("change", (b"ride 1-1", b"ride 9-1"), "changed on disk: rides/0 at offset 1"),
         ("remove", ("prices", 1), "prices/0 is missing the last value of 1 key"),
     ],
@@ -175,7 +175,7 @@ def test_a_backup_with_an_accepted_gap_fails_the_other_checks_but_restores(night
     nights.run(new_series=True)
     backup = str(nights.folder / expand("1"))
     assert storage.main(["backup", "validate", "--log-dir", backup]) == 1
-    assert run(["verdict", str(shop.log_dir), "--strict", "--fill-from", backup]) == 4
+    assert run(["verdict", str(shop.log_dir), "--fill-from", backup]) == 4
     shop.remove("carts", 1)
     with replacement(str(shop.log_dir), backup, "archive") as checked:
         checked.execute()
@@ -238,18 +238,6 @@ def test_a_change_and_a_later_loss_are_repaired_together(nights, shop):
     with BrokerProcess(shop.log_dir) as broker:
         run_printed(f"cursus restore saved --edited --execute --broker {broker.address}")
     assert {topic: shop.read(topic) for topic in shop.ledger} == shop.ledger
-
-
-@full_size
-def test_the_retention_of_a_variable_reaches_a_repair_without_that_variable(nights, shop):
-    variables = {"LOG_RETENTION_HOURS": "30d", "LOG_DIR": "/elsewhere"}
-    nights.run(environment=variables)
-    for _ in range(10):
-        nights.age_files()
-    shop.remove("rides", 0)
-    assert nights.run(environment=variables) == "suspect"
-    nights.repair()
-    assert shop.read("rides") == shop.ledger["rides"]
 
 
 @pytest.mark.slow
@@ -330,7 +318,7 @@ def test_damage_after_the_copy_makes_the_backup_suspect(nights, shop, accident, 
     after_the_copy(nights, lambda: getattr(shop, accident)(*arguments))
     assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2.suspect")
     assert reason in nights.output
-    assert "inspect-db verdict /data --strict" in nights.output
+    assert "inspect-db verdict /data --fill-from /backups" in nights.output
     nights.repair()
     assert shop.read("rides") == shop.ledger["rides"]
 
@@ -524,12 +512,12 @@ def test_a_recreated_topic_is_named_and_counted(nights, topics, records):
 
 @pytest.mark.slow
 def test_a_topic_whose_records_may_all_have_expired_is_not_named(nights, shop):
-    variables = {"LOG_RETENTION_BYTES": "1000000"}
-    nights.run(environment=variables)
+    nights.run()
     shop.work(2)
-    for _ in range(6):
-        shop.remove("rides", 0)
-    assert (nights.run(environment=variables), len(nights.lines)) == ("good", 2), nights.output
+    with shop.running() as broker:
+        broker.alter_topic("rides", {"retention_bytes": 1})
+        broker.retain("rides", 0)
+    assert (nights.run(), len(nights.lines)) == ("good", 2), nights.output
 
 
 @pytest.mark.slow
@@ -549,18 +537,3 @@ def test_a_broker_on_an_empty_volume_raises_the_question_of_the_mount(nights, sh
     assert nights.run(new_series=True) == "good"
     assert "may have records that the log directory lacks" in nights.output
     assert "mounted" not in read_verdict(nights)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("age", "result"), [(3, "good"), (1, "suspect")])
-def test_raising_the_retention_excuses_only_what_the_old_limit_has_removed(
-    nights, shop, age, result
-):
-    nights.run(environment={"LOG_RETENTION_HOURS": "48"})
-    for _ in range(age):
-        nights.age_files()
-    shop.remove("rides", 0)
-    raised = {"LOG_RETENTION_HOURS": "-1"}
-    assert nights.run(environment=raised) == result
-    shop.remove("rides", 0)
-    assert nights.run(environment=raised) == "suspect", "the old limit counts only once"

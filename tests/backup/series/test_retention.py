@@ -1,14 +1,17 @@
-"""A series tells expiry from loss by the retention that the running broker reports."""
+"""A series tells retention from a loss by the broker's own record, without any settings."""
+
+from pathlib import Path
 
 import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
 
-from backup.series.nights import Nights
+from backup.series.nights import Nights, run_printed
 from cursus.backup.series import checks
 from inspect_db.incident.series_check import compute_verdict
 
 pytestmark = pytest.mark.slow
+LIMITS = [{"retention_hours": 1}, {"retention_bytes": 1}]
 
 
 @pytest.fixture
@@ -20,63 +23,82 @@ def nights(tmp_path, monkeypatch):
 
 @pytest.fixture
 def shop(nights):
-    """Its segments are ten days old."""
+    """Its segments are two days old, and its broker keeps them for a week."""
     application = Application(nights.log_dir)
     application.work(3)
-    for _ in range(10):
-        nights.age_files()
+    nights.age_files()
+    nights.age_files()
     return application
 
 
-def test_a_broker_that_keeps_everything_has_lost_its_oldest_segment(nights, shop):
-    with BrokerProcess(nights.log_dir):
-        assert nights.run() == "good", nights.output
+def purge(shop, limit):
+    """Let retention delete all closed segments of the rides, and take the limit back."""
+    with shop.running() as storage:
+        storage.alter_topic("rides", limit)
+        storage.retain("rides", 0)
+        storage.alter_topic("rides", dict.fromkeys(limit, 0))
+    assert len(shop.segments("rides")) == 1
+
+
+@pytest.mark.parametrize("config", ["", "log_retention_hours: 1\nlog_retention_bytes: 1"])
+def test_a_lost_first_segment_fails_even_if_the_limits_could_explain_it(nights, shop, config):
+    Path("broker.yaml").write_text(config)
+    options = {"keep": 1, "config_file": "broker.yaml" if config else None}
+    assert nights.run(**options) == "good", nights.output
     shop.remove("rides", 0)
-    with BrokerProcess(nights.log_dir):
-        assert nights.run() == "suspect"
-    assert "rides/0 begins later than in" in nights.output
+    assert (nights.run(**options), nights.names()) == ("suspect", "1 2.suspect")
+    assert "rides/0 has a gap at offsets 0 to 3" in nights.output
     nights.repair()
     assert shop.read("rides") == shop.ledger["rides"]
 
 
-def test_what_has_expired_before_an_upgrade_is_no_loss(nights, shop):
+@pytest.mark.parametrize("limit", LIMITS, ids=["age", "size"])
+def test_a_purge_passes(nights, shop, limit):
+    nights.run()
+    purge(shop, limit)
+    assert (nights.run(keep=1), nights.names()) == ("good", "2"), nights.output
+
+
+@pytest.mark.parametrize(("index", "limit"), list(enumerate(LIMITS)), ids=["first", "second"])
+def test_a_loss_fails_although_retention_has_passed_it(nights, shop, index, limit):
+    shop.work()
+    nights.run()
+    shop.remove("rides", index)
+    purge(shop, limit)
+    assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2.suspect")
+    assert f"rides/0 has a gap at offsets {4 * index} to {4 * index + 3}" in nights.output
+    assert [nights.run(new_series=True), nights.run()] == ["good", "good"], nights.output
+
+
+@pytest.mark.parametrize(("index", "files"), [(0, ".*"), (0, ".log"), (1, ".*"), (1, ".log")])
+def test_a_gap_stays_accepted_when_retention_passes_it(nights, shop, index, files):
+    shop.work()
+    shop.remove("rides", index, files)
+    assert nights.run(new_series=True) == "good", nights.output
+    purge(shop, {"retention_bytes": 1})
     assert nights.run() == "good", nights.output
-    shop.work()  # with a retention of a week
-    assert len(shop.segments("rides")) == 1
-    with BrokerProcess(nights.log_dir):
-        assert nights.run() == "good", nights.output
-        assert "still assumed log_retention_hours: 168" in nights.output
-        assert nights.run() == "good", nights.output
-
-
-def test_the_command_need_not_know_the_retention_of_a_running_broker(nights, shop):
-    assert nights.run(environment={"LOG_RETENTION_HOURS": "-1"}) == "good", nights.output
     shop.work()
-    with BrokerProcess(nights.log_dir, log_retention_hours=168):
-        assert nights.run() == "good", nights.output
-
-
-@pytest.mark.parametrize("hours", ["-1", "720"])
-def test_a_broker_that_deletes_more_than_the_settings_permit_is_noticed(nights, shop, hours):
-    settings = {"LOG_RETENTION_HOURS": hours}
-    assert nights.run(environment=settings) == "good", nights.output
-    shop.work()
-    with BrokerProcess(nights.log_dir, log_retention_hours=168):
-        assert nights.run(environment=settings) == "suspect", nights.output
-    output = " ".join(nights.output.split())
-    assert f"runs with log_retention_hours: 168, but the settings have {hours}" in output
-
-
-def test_a_stricter_broker_is_named_before_it_has_deleted_anything(nights, shop):
-    with BrokerProcess(nights.log_dir, log_retention_bytes=1 << 30):
-        assert nights.run(environment={"LOG_RETENTION_BYTES": "-1"}) == "good", nights.output
-    assert "runs with log_retention_bytes: 1073741824" in " ".join(nights.output.split())
-
-
-def test_a_limit_that_the_broker_lacks_explains_no_loss(nights, shop):
-    settings = {"LOG_RETENTION_HOURS": "168"}
-    with BrokerProcess(nights.log_dir):
-        assert nights.run(environment=settings) == "good", nights.output
     shop.remove("rides", 0)
+    assert nights.run() == "suspect"
+
+
+def test_a_loss_that_the_operator_has_accepted_is_no_alarm(nights, shop):
+    nights.run()
+    shop.remove("rides", 0)
+    run_printed(f"cursus repair --log-dir {shop.log_dir} --accept-loss --execute")
+    assert nights.run() == "good", nights.output
+
+
+def test_what_has_expired_before_an_upgrade_is_no_loss(nights, shop):
+    def remove_start_records():
+        assert [path.unlink() for path in shop.log_dir.glob("*/*.start")]
+
+    remove_start_records()
+    nights.run()
+    purge(shop, {"retention_hours": 1})
+    remove_start_records()
     with BrokerProcess(nights.log_dir):
-        assert nights.run(environment=settings) == "suspect"
+        assert nights.run() == "good", nights.output
+    shop.work()
+    shop.remove("rides", 0)
+    assert nights.run() == "suspect"

@@ -14,7 +14,9 @@ from cursus.backup.trees import ReplaceError
 from cursus.cli.help_layout import Command
 from cursus.cli.option_rules import excludes
 from cursus.cli.output import discard_stdout, print_error, print_message, print_sentences
+from cursus.console.name_lists import join_first
 from cursus.console.progress_bar import show_on_terminal
+from cursus.evidence.copies import list_copies
 from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.identity import is_inside
 from cursus.replay.startup_config import STARTUP_KEYS
@@ -30,7 +32,8 @@ _FAILED: Final = 1
     "--with",
     "source",
     metavar="SOURCE",
-    help="The backup or recovered directory to copy into DIR. Without it, DIR is left empty.",
+    help="The backup, live copy, series or recovered directory to copy into DIR. Without it, DIR "
+    "is left empty.",
 )
 @click.option(
     "--archive", required=True, metavar="ARCHIVE", help="The new directory for the old files."
@@ -65,6 +68,9 @@ def replace(
     SOURCE into DIR. No file is deleted before it is in ARCHIVE, and SOURCE stays as it is. Run the
     command as the broker's account or as root.
 
+    A series stands for its newest copy, which can be its live copy. The command refuses a series
+    whose last backup is not good.
+
     \b
     Example:
       cursus replace --log-dir /var/lib/cursus \\
@@ -80,7 +86,7 @@ def replace(
     try:
         with replacement(
             log_dir,
-            source,
+            source and _choose_source(source),
             archive,
             archive_only=archive_only,
             delete_later_release=delete_later_release,
@@ -112,6 +118,32 @@ def replace(
         *job.new_attributes.warnings(paths.log_dir),
     ):
         print_message(f"warning: {warning}")
+
+
+def _choose_source(path: str) -> str:
+    """Return the one copy that a path stands for, and name it. Raises ``ReplaceError``."""
+    try:
+        copies = [it for it in list_copies(path) if not it.is_set_aside]
+    except OSError as error:
+        raise ReplaceError(f"{error.filename or path}: {error.strerror}") from None
+    if not copies:
+        raise ReplaceError(f"the series {path} has no backup")
+    newest = copies[0]
+    if any(it.series is None or it.series != newest.series for it in copies[1:]):
+        names = join_first([it.path for it in copies], limit=10)
+        raise ReplaceError(f"nothing shows which of these copies to restore, so name one: {names}")
+    nightly = [it for it in copies if it.series and it.member]
+    if nightly and not nightly[0].is_good:
+        # The live copy may have followed the damage, and an earlier backup lacks the later records.
+        good = [it.path for it in nightly if it.is_good][:1]
+        choices = join_first([*(it.path for it in copies if it.is_live), *good, nightly[0].path])
+        raise ReplaceError(
+            f"the last backup of the series {path} is not good, so its newest copy may have damage. "
+            f"Follow the steps of `inspect-db verdict`, or name the copy to restore: {choices}"
+        )
+    if newest.path != os.path.abspath(path):
+        print_message(f"note: using {newest.path}, the newest copy in {path}")
+    return newest.path
 
 
 def _load_config(file: str) -> Config:

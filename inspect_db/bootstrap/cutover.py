@@ -141,11 +141,12 @@ def recover_command(
     config: str | None = None,
     expect: str | None = None,
     same_topics: Sequence[str] = (),
+    no_backups: bool = False,
     commits_offsets: bool = False,
 ) -> str:
     """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
     options = " --commit-offsets" if commits_offsets else ""
-    options += format_input_options(fill_from, config, expect, same_topics)
+    options += format_input_options(fill_from, config, expect, same_topics, no_backups=no_backups)
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
@@ -154,6 +155,8 @@ def format_input_options(
     config: str | None,
     expect: str | None = None,
     same_topics: Sequence[str] = (),
+    *,
+    no_backups: bool = False,
 ) -> str:
     """Return the options that pass these files and topics to a command, each after a space."""
     path_options = [
@@ -162,6 +165,7 @@ def format_input_options(
         *(("--fill-from", path) for path in fill_from),
     ]
     files = "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
+    files += " --no-backups" if no_backups else ""
     return files + "".join(f" --same-topic={quote(topic)}" for topic in same_topics)
 
 

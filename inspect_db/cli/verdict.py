@@ -7,7 +7,6 @@ and chooses the exit code.
 import click
 
 from cursus.cli import help_layout
-from cursus.cli.option_rules import needs
 from inspect_db.cli import options
 from inspect_db.cli.output import print_lines, write_json
 from inspect_db.failure import Failure
@@ -27,13 +26,8 @@ lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
     is_flag=True,
     help="Print all figures, notes, findings and startup actions.",
 )
-@click.option(
-    "--fill-from",
-    metavar="BACKUP",
-    type=options.PATH,
-    multiple=True,
-    help="Use this backup or archive in the recovery steps. Can be repeated.",
-)
+@options.fill_from_option
+@options.no_backups_option
 @options.same_topic_option
 @click.option(
     "--strict/--no-strict",
@@ -42,12 +36,12 @@ lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 )
 @options.config_option
 @options.as_of_option
-@needs("--same-topic", "--fill-from")
 def command(
     log_dir: tuple[str, ...],
     as_json: bool,
     everything: bool,
     fill_from: tuple[str, ...],
+    no_backups: bool,
     same_topics: tuple[str, ...],
     strict: bool,
     config: StartupConfig,
@@ -60,9 +54,12 @@ def command(
     changes nothing. LOG_DIR can also be a tar or zip archive, a regression case, JSON reports of
     `cursus-storage`, or a database.
 
+    If --config or $CONFIG_PATH names LOG_DIR as its log_dir, the command compares LOG_DIR with the
+    series and the live copy in backup_series_dir, and the steps take lost records from there.
+
     \b
     Examples:
-      inspect-db verdict /var/lib/cursus
+      inspect-db verdict /var/lib/cursus --config /etc/cursus/cursus.yaml
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
 
     \b
@@ -79,24 +76,32 @@ def command(
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta
+    settings, config_file = meta.get(options.SETTINGS, {}), meta.get(options.CONFIG_FILE)
     if len(log_dir) == 1:
-        restoring.refuse_missing_directory(log_dir[0], meta.get(options.SETTINGS, {}), fill_from)
-    with sources.open_source(log_dir) as source:
-        if source.kind == "database":
-            options.reject_check_options()
-        result = verdict.check_and_assess(
-            source,
-            config,
-            as_of,
-            settings=meta.get(options.SETTINGS),
-            fill_from=fill_from,
-            config_file=meta.get(options.CONFIG_FILE),
-            same_topics=same_topics,
-        )
+        fill_from = options.choose_backups(log_dir[0], fill_from, settings, no_backups=no_backups)
+    if fill_from and restoring.is_missing(log_dir[0]):
+        if not options.is_configured(log_dir[0], settings):
+            raise Failure(restoring.explain_missing_directory(log_dir[0]))
+        result, is_case = restoring.judge_missing_directory(log_dir[0], config, as_of), False
+    else:
+        with sources.open_source(log_dir) as source:
+            if source.kind == "database":
+                options.reject_check_options()
+            is_case = source.is_case
+            result = verdict.check_and_assess(
+                source,
+                config,
+                as_of,
+                settings=settings,
+                fill_from=fill_from,
+                config_file=config_file,
+                same_topics=same_topics,
+                no_backups=no_backups,
+            )
     if as_json:
         write_json(verdict.verdict_json(result))
     else:
-        if source.is_case and result.assessment and result.assessment.recovery_steps:
+        if is_case and result.assessment and result.assessment.recovery_steps:
             print_lines(["Do not follow the steps below.", NOT_THE_ORIGINAL, ""])
         for line in verdict.format_page(result, everything=everything):
             # A command is never wrapped, so that it can be copied.

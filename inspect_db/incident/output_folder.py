@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cursus.console.terminal import format_size
+from cursus.evidence.copies import list_copies
 from cursus.evidence.fs.identity import is_inside
 from cursus.host import access, mounts
 from cursus.host.room import DiskSpace
@@ -113,7 +114,7 @@ def why_unsuitable(folder: str, log_dir: str, backups: Sequence[str] = ()) -> st
     """Say why ``folder`` cannot take files, whatever their size. The text follows its name."""
     if is_inside(folder, log_dir):
         return "is in the log directory"
-    if any(is_inside(folder, path) for path in backups):
+    if any(is_inside(folder, it.path) for path in backups for it in list_copies(path)):
         return "is in a backup"
     if not access.can_write_in(folder):
         return "is not writable"

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import eq
-from pathlib import Path
 from typing import Final
 
 from cursus import layout
@@ -17,8 +16,6 @@ from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.bad_blocks import read_with_zeros
-from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import find_copy_in_series, name_current_backup
 from cursus.evidence.repair.lost_records import ScannedLogs, has_checked_damage, list_suspects
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS, Repair, check_repair, find_originals
@@ -108,31 +105,15 @@ def _may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) ->
     )
 
 
-def suggest_copies(evidence: Evidence, plan: Plan, context: CommandContext) -> PlannedStep | None:
-    """Return the search for copies that the user has not passed, if one may allow a repair."""
-    series = context.settings.get("backup_series_dir") if context.config else None
-    if context.fill_from and (not series or _has_passed_series(series, context)):
+def suggest_backup(evidence: Evidence, plan: Plan, context: CommandContext) -> PlannedStep | None:
+    """Return the search for a backup, if there is none and one may allow a repair."""
+    if context.fill_from or not _may_a_copy_help(evidence, plan, context):
         return None
-    if not _may_a_copy_help(evidence, plan, context):
-        return None
-    if not series:
-        action = "Look for a backup, which may allow a repair that keeps all offsets."
-        return replace(way_out.SUGGEST_BACKUP, action=action)
-    options = f"--log-dir {quote(context.log_dir)} --config {quote(context.config or '')}"
-    action = "See whether your nightly backups or live copy allow a repair that keeps all offsets."
-    return PlannedStep("search", action).with_notes(
-        "after",
-        f"Run `cursus repair {options}`, and if it finds a copy, follow its advice instead of "
-        "these steps.",
-    )
+    action = "Look for a backup, which may allow a repair that keeps all offsets."
+    return replace(way_out.SUGGEST_BACKUP, action=action)
 
 
-def _has_passed_series(series: str, context: CommandContext) -> bool:
-    """Has the user passed the live copy, or if there is none, a nightly backup?"""
-    passed = [name_current_backup(os.path.realpath(it)) for it in context.backup_paths]
-    if live_copy := find_copy_in_series(Path(series)):
-        return name_current_backup(os.path.realpath(live_copy)) in passed
-    return any(is_inside(it, series) for it in passed)
+suggest_copies = suggest_backup
 
 
 # -- the assessment ----------------------------------------------------------------------

@@ -1,6 +1,6 @@
-"""Lead to a restore where a start would be wrong: on a backup, or on an empty directory.
+"""Lead to a restore where a start would be wrong: on a backup, or without a log directory.
 
-The files of both permit a start, so the verdict and its exit code do not tell. The advice is a
+The files of a backup permit a start, so the verdict and its exit code do not tell. The advice is a
 *notice*: an optional step that is printed first. It is never a recovery step, because scripts run
 those, and only a person can decide to discard what was written since a backup.
 
@@ -8,11 +8,12 @@ those, and only a person can decide to discard what was written since a backup.
 imported late, because a broker's healthy directory does not need them.
 """
 
+import errno
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
+lazy import tempfile
 
 from cursus.console.display import safe_text
 from cursus.console.shell import quote
@@ -20,22 +21,24 @@ from cursus.console.terminal import Command
 from cursus.evidence.checksums import find_backup_change, is_unused_backup
 from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.location import Location
-from cursus.evidence.live_copy import find_copy_in_series, find_side, refuse_live_copy
+from cursus.evidence.live_copy import find_side, refuse_live_copy
 from cursus.evidence.recovery_report import report_path
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
-from inspect_db.check.assessment import Assessment, Offer, Step
-from inspect_db.check.judgement import Judgement
-from inspect_db.check.steps import lay_out
+from cursus.replay.startup_config import StartupConfig
+from inspect_db.check.assessment import Assessment, Incident, Offer, Step
+from inspect_db.check.judgement import Judgement, open_and_check
+from inspect_db.check.steps import PlannedStep, lay_out, to_rows
 from inspect_db.failure import Failure
-from inspect_db.sources.series import list_series
-lazy from inspect_db.bootstrap.cutover import START, format_input_options, replace_command
+lazy from inspect_db.bootstrap import cutover
+lazy from inspect_db.bootstrap.cutover import START, replace_command
+lazy from inspect_db.incident import impact, losses, way_out
 
 _IS_BACKUP: Final = "is_backup"
-_SERIES_HAS_BACKUPS: Final = "series_has_backups"
 #: The kinds of the notices.
-KINDS: Final = frozenset({_IS_BACKUP, _SERIES_HAS_BACKUPS})
+KINDS: Final = frozenset({_IS_BACKUP})
 _MOUNT: Final = "If its volume is just not mounted, mount it."
 
 
@@ -49,17 +52,13 @@ def add_notice(
     plan: Plan,
     settings: Mapping[str, Any],
     config: str | None,
-    fill_from: Sequence[str],
 ) -> Judgement:
     """Return the verdict with the notice that applies, if any."""
-    assessment, notice = judgement.assessment or Assessment(), None
-    if is_backup(location, settings):
-        notice = _describe_backup(location, _is_healthy(plan, assessment), settings, config)
-        assessment = drop_start_of_backup(assessment, location, plan, settings)
-    elif plan.holds_nothing and not (fill_from or location.is_copy):
-        notice = _point_to_series(plan.log_dir, settings, config)
-    if notice is None:
+    if not is_backup(location, settings):
         return judgement
+    assessment = judgement.assessment or Assessment()
+    notice = _describe_backup(location, _is_healthy(plan, assessment), settings, config)
+    assessment = drop_start_of_backup(assessment, location, plan, settings)
     return replace(judgement, assessment=assessment, offers=(notice, *judgement.offers))
 
 
@@ -180,62 +179,45 @@ def _explain_restore(location: Location, log_dir: str, config: str | None) -> It
     )
 
 
-# -- a directory that is empty or missing --------------------------------------------------
+# -- a directory that is missing -----------------------------------------------------------
 
 
-def refuse_missing_directory(
-    log_dir: str, settings: Mapping[str, Any], fill_from: Sequence[str]
-) -> None:
-    """Raise :class:`Failure` with the first step of a restore, if there is a backup for one."""
+def is_missing(log_dir: str) -> bool:
+    """Does nothing have this path?"""
     try:
         os.lstat(log_dir)
-    except FileNotFoundError as error:
-        if log_dir.strip() and (fill_from or _point_to_series(log_dir, settings, None)):
-            raise Failure(
-                f"{os.path.abspath(log_dir)}: {error.strerror}. If this is the broker's log "
-                f"directory, do not start the broker yet. {_MOUNT} Otherwise create it for the "
-                "broker's account, and run this command again, which then leads to a restore"
-            ) from None
+    except FileNotFoundError:
+        return bool(log_dir.strip())
     except OSError, ValueError:  # a path can lead into an archive
         pass
+    return False
 
 
-def _point_to_series(log_dir: str, settings: Mapping[str, Any], config: str | None) -> Offer | None:
-    """Return the notice for an empty directory, unless the broker has never had a backup."""
-    if not (series := settings.get("backup_series_dir")):
-        return None
-    series = os.path.abspath(series)
-    heading = f"Do not start the broker yet, because {series}"
-    try:
-        backups = _choose_backups(series)
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        text = (
-            f"{heading} cannot be read, and may have backups. "
-            f"Solve that ({error.strerror}), and run this command again."
-        )
-        return Offer(_SERIES_HAS_BACKUPS, text, command=None)
-    if not backups:
-        return None
-    text = (
-        f"{heading} has backups. The log directory may have lost its data. {_MOUNT} "
-        "Otherwise, unless you want an empty broker, get the steps for a restore:"
+def explain_missing_directory(log_dir: str) -> str:
+    """Return the error for a path that may be mistyped, although it is said to have backups."""
+    return (
+        f"{os.path.abspath(log_dir)}: {os.strerror(errno.ENOENT)}. If this is the broker's log "
+        f"directory, do not start the broker yet. {_MOUNT} Otherwise create it for the "
+        "broker's account, and run this command again, which then leads to a restore"
     )
-    command = f"inspect-db verdict {quote(log_dir)}{format_input_options(backups, config)}"
-    return Offer(_SERIES_HAS_BACKUPS, text, command)
 
 
-def _choose_backups(series: str) -> list[str]:
-    """Return the live copy and the best nightly backup, as far as they exist.
-
-    A newer backup that is not good may be of the loss itself. Raises ``OSError``.
-    """
-    ranked = [
-        (member.grade is Grade.GOOD, member.grade is not Grade.DAMAGED, member.time, path)
-        for path, member in list_series(series)
-        # What this account cannot enter may be a backup too.
-        if is_unused_backup(path) or (os.path.isdir(path) and not os.access(path, os.X_OK))
+def judge_missing_directory(log_dir: str, config: StartupConfig, as_of: int) -> Judgement:
+    """Return the verdict on a configured directory that is gone, although it has backups."""
+    log_dir = os.path.abspath(log_dir)
+    # A broker would create the directory, and start as it does on any empty one.
+    with (
+        tempfile.TemporaryDirectory() as empty,
+        open_and_check(Location(empty, name=log_dir), config, as_of) as (_, plan),
+    ):
+        judgement = Judgement.of(plan)
+    text = f"Data is missing. {log_dir} does not exist, but the broker has backups. {_MOUNT}"
+    create = PlannedStep("repair", "Create the log directory.", f"mkdir -p {quote(log_dir)}")
+    steps = [
+        cutover.STOP,
+        create.with_notes("before", "Run this command as the broker's account."),
+        way_out.RERUN_VERDICT.with_notes("after", "It then prints the steps of the restore."),
     ]
-    live_copy = find_copy_in_series(Path(series))
-    return [str(it) for it in (live_copy, max(ranked)[-1] if ranked else None) if it]
+    rows = tuple(impact.make_row("possibly_missing", losses.UNKNOWN))
+    assessment = Assessment((Incident("missing", text),), rows, to_rows(steps), NOT_EXAMINED)
+    return replace(judgement, assessment=assessment, behind_copy=True)

@@ -58,9 +58,9 @@ from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.shell import quote
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
+from cursus.evidence.copies import freeze_copies
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.deleted_files import list_deleted_files
-from cursus.evidence.live_copy import freeze_backups
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.host.process_limit import explain_thread_limit
@@ -77,6 +77,7 @@ from inspect_db.check.scrub_result import Scrub, describe_difference, describe_l
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, host_checks, restoring, retention, text
 from inspect_db.sources import Source
+from inspect_db.sources.file_types import is_archive
 lazy from inspect_db.incident import brief
 lazy from inspect_db.incident.assess import assess
 lazy from inspect_db.incident.way_out import CommandContext
@@ -120,11 +121,13 @@ def check_and_assess(
     fill_from: Sequence[str] = (),
     config_file: str | None = None,
     same_topics: Sequence[str] = (),
+    no_backups: bool = False,
 ) -> Judgement:
     """Run the startup check and assess its result. Raises :class:`Failure`.
 
-    ``settings`` are from the broker's ``config_file``. ``fill_from`` lists backups, and
-    ``same_topics`` the topics that nobody has deleted since those backups.
+    ``settings`` are from the broker's ``config_file``. ``fill_from`` lists copies, and
+    ``same_topics`` the topics that nobody has deleted since. The printed commands repeat
+    ``no_backups``.
     """
     # A database and the JSON reports of ``cursus-storage`` have no logs that could be assessed.
     if source.kind in {"database", "reports"}:
@@ -132,7 +135,7 @@ def check_and_assess(
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
     with (
-        freeze_backups(fill_from),
+        freeze_copies(fill_from, is_archive),
         open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
     ):
         restoring.refuse_configured_live_copy(evidence.location, settings or {})
@@ -146,6 +149,7 @@ def check_and_assess(
             fill_from=fill_from,
             config_file=config_file,
             same_topics=same_topics,
+            no_backups=no_backups,
         )
 
 
@@ -158,6 +162,7 @@ def assess_plan(
     fill_from: Sequence[str],
     config_file: str | None = None,
     same_topics: Sequence[str] = (),
+    no_backups: bool = False,
 ) -> Judgement:
     """Add the assessment, the scrub and the offers to the result of a startup check."""
     assessment, offers, behind_backup, scrub = assess_safely(
@@ -169,6 +174,7 @@ def assess_plan(
         config_file,
         is_from_archive=evidence.location.is_copy,
         same_topics=same_topics,
+        no_backups=no_backups,
     )
     # Warn of groups that retention has overtaken, unless other advice covers lost records.
     if not (assessment.impact or offers):
@@ -201,9 +207,7 @@ def assess_plan(
         behind_copy=behind_backup,
         scrub=scrub,
     )
-    judgement = restoring.add_notice(
-        judgement, evidence.location, plan, settings, config_file, fill_from
-    )
+    judgement = restoring.add_notice(judgement, evidence.location, plan, settings, config_file)
     return _drop_requests_for_backups(judgement) if fill_from else judgement
 
 
@@ -240,6 +244,7 @@ def assess_safely(
     *,
     is_from_archive: bool = False,
     same_topics: Sequence[str] = (),
+    no_backups: bool = False,
     is_only_a_check: bool = False,
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
     """Return the assessment, the optional steps, whether a backup has more data, and the scrub.

@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from cursus.evidence.confirm import CheckAttempts, retry_until_confirmed
+from cursus.evidence.copies import freeze_copies
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import freeze_backups
 from inspect_db import sources
 from inspect_db.db.database import is_database_file, read_source_path
 from inspect_db.failure import Failure
@@ -27,6 +27,7 @@ from inspect_db.load.unfinished import remove_unfinished, resolve_target_path, u
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
+from inspect_db.sources.file_types import is_archive
 
 
 def build(
@@ -54,7 +55,7 @@ def build(
         if not options.force:
             _check_origin(source.name, target)
         # A backup that is made from now on could have commits that the build does not see.
-        stack.enter_context(freeze_backups(options.history))
+        stack.enter_context(freeze_copies(options.history, is_archive))
         backups = list_backups(options.history)
         if options.history:
             _check_history(source, backups, target)

@@ -15,6 +15,7 @@ from typing import Any
 
 from cursus import layout
 from cursus.console.terminal import format_size
+from cursus.evidence.copies import Copy
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery.expectations import Expectations
@@ -27,6 +28,7 @@ from inspect_db import sources
 from inspect_db.bootstrap.cutover import RecoveryPaths, estimate_recovery_bytes
 from inspect_db.failure import Failure
 from inspect_db.recovery.private_broker import INHERITED_SETTINGS
+from inspect_db.salvage.backups.choice import choose_copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,15 +49,22 @@ class RecoveryRequest:
     #: The topics that nobody has deleted since the backups, according to the operator.
     same_topics: Sequence[str] = ()
     commits_offsets: bool = False
+    #: The user has turned off the configured backups, so a printed command must do that too.
+    no_backups: bool = False
 
     @property
     def broker_settings(self) -> dict[str, Any]:
         """The settings of the private broker."""
         return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in INHERITED_SETTINGS}
 
+    def _list_copies(self) -> Iterator[Copy]:
+        for path in self.fill_from:
+            choice = choose_copies(path, self.source)
+            yield from (*choice.first, *choice.reserve)
+
     def require_separate_paths(self) -> None:
         """Raise :class:`Failure` if an output path overlaps the source or a backup."""
-        for input_path in (self.source, *self.fill_from):
+        for input_path in (self.source, *(it.path for it in self._list_copies())):
             input_root = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
             for path in (*self.paths.outputs, self.paths.staging_dir):
                 require_outside(path, str(input_root))
@@ -71,7 +80,10 @@ class RecoveryRequest:
         hasher = hashlib.sha256(ascii(options).encode())
         for topic in sorted(set(self.same_topics)):
             hasher.update(ascii(topic).encode())
-        for input_path in (self.source, *self.fill_from):
+        copies = list(self._list_copies())
+        # A nightly backup never changes, and a live copy only follows the source.
+        hasher.update(ascii([it.path for it in copies if it.series]).encode())
+        for input_path in (self.source, *(it.path for it in copies if not it.series)):
             hasher.update(ascii(os.path.realpath(input_path)).encode())
             for facts in _list_file_states(input_path):
                 hasher.update(ascii(facts).encode())

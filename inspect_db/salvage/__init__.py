@@ -22,7 +22,8 @@ Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, 
 """
 
 from cursus.formats.recovery.salvage_report import FilledRange, Gap, Reason, Report, Salvaged
-from inspect_db.salvage.backups.copies import Backup, open_backups
+from inspect_db.salvage.backups.choice import open_backups
+from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.run import salvage, salvage_with_report
 

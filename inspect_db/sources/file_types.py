@@ -46,3 +46,8 @@ def detect_file_type(path: str) -> str | None:
     return next(
         (name for name, signature in _SIGNATURES.items() if re.match(signature, head, re.S)), None
     )
+
+
+def is_archive(path: str) -> bool:
+    """Is this file an archive, even of a format that cannot be unpacked? Raises ``OSError``."""
+    return detect_file_type(path) not in {None, "json", "database"}

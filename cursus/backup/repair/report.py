@@ -1,7 +1,7 @@
 """Format what ``cursus repair`` prints. The caller escapes each line."""
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus.backup.repair.run import Request, Result
@@ -12,7 +12,6 @@ from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS
-from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.checks.repeated_records import RECORDS_REPEATED
 from cursus.replay.verdict_text import format_location
 
@@ -141,16 +140,5 @@ def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:
 
 def _format_verdict(request: Request, result: Result) -> str:
     options = [f"--config {quote(request.config_file)}"] if request.config_file else []
-    options += (f"--fill-from {quote(path)}" for path in _choose_copies(request, result.copies))
+    options += (f"--fill-from {quote(os.path.abspath(path))}" for path in request.sources)
     return " ".join(["inspect-db verdict", quote(request.log_dir), *options])
-
-
-def _choose_copies(request: Request, copies: Sequence[str]) -> Iterable[str]:
-    """Of a series, take the copies up to its last good backup, because a verdict reads all."""
-    named = set(map(os.path.realpath, request.sources))
-    is_enough = False
-    for path in copies:
-        if path in named or not is_enough:
-            yield path
-        member = parse_name(os.path.basename(path))
-        is_enough |= path not in named and member is not None and member.grade is Grade.GOOD

@@ -11,10 +11,10 @@ from cursus import layout
 from cursus.backup.editing import EditError, lock_and_open
 from cursus.backup.live.directory import can_follow_repair
 from cursus.backup.repair import install
-from cursus.backup.repair.sources import list_copies
 from cursus.console.progress import stage
 from cursus.evidence import confirm
 from cursus.evidence.checksums import is_unused_backup
+from cursus.evidence.copies import list_copies
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.deleted_files import list_deleted_files
@@ -77,7 +77,7 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
     ``OSError``.
     """
     log_dir = _check_log_dir(request.log_dir)
-    paths = list(dict.fromkeys(path for it in request.sources for path in list_copies(it)))
+    paths = list(dict.fromkeys(path for it in request.sources for path in _list_directories(it)))
     archive = None if request.archive is None else _check_archive(request.archive, log_dir, paths)
     if any(is_inside(path, log_dir) for path in paths):
         raise EditError("the originals must come from a copy outside the log directory")
@@ -119,6 +119,27 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
             space = DiskSpace.measure(log_dir)
             result.lacks_reserve = not space.has_space_for(space.reserve(request.settings))
     return result
+
+
+def _list_directories(source: str) -> Iterator[str]:
+    """Yield real paths. A backup of any grade can have a record, because the checksums decide."""
+    for copy in list_copies(source):
+        if copy.series and not (copy.member or copy.is_live):
+            continue  # it only lies beside the series, as the archive of this command may
+        if copy.series is None:
+            if os.path.isfile(copy.path):
+                raise EditError(
+                    f"{source} is a file. Unpack an archive first, and pass its directory"
+                )
+            if not os.path.isdir(copy.path):
+                raise EditError(
+                    f'"{source}" is not a directory. If it is on another disk, mount that'
+                )
+            if (folder := recognise(copy.path)).kind not in {"log_directory", "unreadable"}:
+                raise EditError(
+                    folder.wrong_path_message or f"{source} is empty. Is its volume mounted?"
+                )
+        yield name_current_backup(os.path.realpath(copy.path))
 
 
 def _open_each(paths: Sequence[str], stack: ExitStack, errors: list[str]) -> Iterator[LogDirectory]:

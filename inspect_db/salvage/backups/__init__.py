@@ -1,6 +1,6 @@
 """Compare a log directory with its backups, and decide what a salvage may take from them.
 
-Start with ``copies``, which opens the backups. ``superseded`` sets aside those from before an
+Start with ``choice``, which opens the ``copies``. ``superseded`` sets aside those from before an
 earlier recovery. ``comparison`` decides whether the others hold the same logs, from the records
 that ``shared_records`` compares.
 

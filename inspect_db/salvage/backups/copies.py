@@ -51,6 +51,8 @@ class Backup:
     topic: str | None = None
     #: The topics that nobody has deleted since this backup, according to ``--same-topic``.
     confirmed_topics: frozenset[str] = frozenset()
+    #: It was found in a series, so it is known to be a copy of this broker.
+    is_of_series: bool = False
 
     @property
     def is_rotated(self) -> bool:
@@ -99,6 +101,17 @@ class Backup:
     def label(self) -> str:
         """The name and the date, for a sentence."""
         return f"{self.name} ({self.date})"
+
+
+@contextmanager
+def open_backup(path: str) -> Iterator[Backup]:
+    """Open a backup or an archive. Raises :class:`Failure`."""
+    with (
+        sources.open_source(path) as source,
+        open_and_check(source.require_files()) as (evidence, plan),
+    ):
+        reject_interrupted_replace(source.name, plan)
+        yield Backup(source.name, evidence, plan, source)
 
 
 @contextmanager

@@ -34,8 +34,9 @@ from inspect_db.cli.program import run
 from inspect_db.load import BuildError, BuildOptions
 from inspect_db.load.backup_history import reading
 from inspect_db.load.watch import watch
+from inspect_db.salvage import open_backups
 from inspect_db.salvage.backups.comparison import Comparison
-from inspect_db.salvage.backups.copies import open_and_check, open_backups
+from inspect_db.salvage.backups.copies import open_and_check
 from inspect_db.schema import schema_objects
 from inspect_db.sources import extract
 from inspect_db.sql.backup_history import summarize_history

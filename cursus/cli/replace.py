@@ -138,7 +138,7 @@ def _choose_source(path: str) -> str:
         good = [it.path for it in nightly if it.is_good][:1]
         choices = join_first([*(it.path for it in copies if it.is_live), *good, nightly[0].path])
         raise ReplaceError(
-            f"the last backup of the series {path} is not good, so its newest copy may have damage. "
+            f"the last backup of the series {path} is not good, so its newest copy may be damaged. "
             f"Follow the steps of `inspect-db verdict`, or name the copy to restore: {choices}"
         )
     if newest.path != os.path.abspath(path):

@@ -178,11 +178,7 @@ def assess_plan(
     )
     # Warn of groups that retention has overtaken, unless other advice covers lost records.
     if not (assessment.impact or offers):
-        offers = tuple(
-            retention.warn_of_overtaken_groups(
-                plan, has_config=bool(config_file), has_backups=bool(fill_from)
-            )
-        )
+        offers = tuple(retention.warn_of_overtaken_groups(plan))
     # Files that were unpacked from an archive say nothing about the broker's machine.
     if not evidence.location.is_copy:
         host_offers = list(host_checks.check_host(evidence, plan, settings, config_file))

@@ -31,14 +31,13 @@ from cursus.backup import trees
 from cursus.backup.guard import Guard
 from cursus.backup.trees import Listing, ReplaceError, ReportBytes
 from cursus.evidence.fs.identity import is_inside
-from cursus.formats.recovery.replace_record import ReplaceRecord, Role
+from cursus.formats.recovery.replace_record import SEALED_FOLDER_MODE, ReplaceRecord, Role
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
 from cursus.host.threads import for_each_file
 from cursus.storage.disk.durable import Durable
 
 _PRIVATE: Final = 0o700
-_READ_ONLY_FOLDER: Final = 0o500
 _READ_ONLY_FILE: Final = 0o400
 
 
@@ -106,7 +105,7 @@ class Archive:
             self.outdated_copies = archived
             return
         # An empty directory counts as a finished archive only if ``fill`` has made it read-only.
-        is_read_only = stat.S_IMODE(os.lstat(self.path).st_mode) == _READ_ONLY_FOLDER
+        is_read_only = stat.S_IMODE(os.lstat(self.path).st_mode) == SEALED_FOLDER_MODE
         self.is_complete = not unfinished and bool(archived or is_read_only)
         self.missing = (
             {}
@@ -195,14 +194,14 @@ class Archive:
         for name, status in reversed(archived.items()):
             path = os.path.join(self.path, name)
             if trees.is_folder(status) or stat.S_ISREG(status.st_mode):
-                mode = _READ_ONLY_FOLDER if trees.is_folder(status) else _READ_ONLY_FILE
+                mode = SEALED_FOLDER_MODE if trees.is_folder(status) else _READ_ONLY_FILE
                 attributes.set_mode(path, mode if read_only else self._original_mode(name, status))
         files = [name for name, status in archived.items() if stat.S_ISREG(status.st_mode)]
         for_each_file(self._disk.sync_file, [os.path.join(self.path, name) for name in files])
         trees.sync_folders(self._disk, self.path, trees.folders_of(archived))
         self._guard.remove()
         if read_only:
-            attributes.set_mode(self.path, _READ_ONLY_FOLDER)
+            attributes.set_mode(self.path, SEALED_FOLDER_MODE)
         trees.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
 
     def _original_mode(self, name: str, archived: os.stat_result) -> int:

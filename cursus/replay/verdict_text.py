@@ -179,7 +179,6 @@ def format_report(
 def format_opening(
     result: CheckResult,
     *,
-    may_lack_data: bool = False,
     is_brief: bool = False,
     holds_lock: bool = False,
 ) -> Iterator[str]:
@@ -231,7 +230,7 @@ def _announce_blocked_consumers(result: CheckResult) -> Iterator[str]:
         )
 
 
-def format_headline(result: CheckResult, *, may_lack_data: bool = False) -> str:
+def format_headline(result: CheckResult) -> str:
     """Return the headline with its sentence."""
     chosen = headline(result.verdict, result.findings)
     if chosen == HEADLINES["starts_clean"] and result.holds_nothing:

@@ -28,14 +28,6 @@ _SEARCH: Final = PlannedStep(
     "Run `inspect-db verdict` again with `--fill-from BACKUP`, because a backup that matches the "
     "logs or the checksums decides. One from after the accident proves nothing.",
 )
-#: An archive or a backup must stay as it is, and `cursus replace` may refuse to install it.
-_WORK_ON_COPY: Final = PlannedStep(
-    "rerun", "Run `inspect-db verdict` on that copy, with the same options."
-).with_notes(
-    "before",
-    "Copy or unpack these files into a new directory, because the next steps may change them.",
-    f"If the copy has a file {layout.CHECKSUM_LIST}, delete that.",
-)
 
 
 def add_incident(incidents: Sequence[Incident], mismatch: Mismatch) -> tuple[Incident, ...]:
@@ -53,7 +45,7 @@ def add_discarding(
     if not mismatch.has_foreign_checksums or has_step(steps, "build", "install", "rerun"):
         return steps  # a recovery ignores them by itself, and the next verdict has this step
     if context.is_read_only:
-        return [_WORK_ON_COPY]
+        return [way_out.WORK_ON_COPY]
     step = PlannedStep(
         "repair", "Discard these checksums.", _format_keep_command(mismatch, context)
     ).with_notes(
@@ -78,7 +70,7 @@ def build_choice(
 ) -> tuple[Sequence[PlannedStep], tuple[Offer, ...]]:
     """Return the steps that let the operator decide, and the commands of both ways."""
     if context.is_read_only:
-        return [_SEARCH, _WORK_ON_COPY], ()
+        return [_SEARCH, way_out.WORK_ON_COPY], ()
     if renames:  # `keep-record` goes by the names on disk
         return [STOP, way_out.build_rename_step(context, renames), way_out.RERUN_VERDICT], ()
     mismatch = damage.salvage.mismatch

@@ -62,7 +62,7 @@ def add_advice(
     steps: Sequence[PlannedStep], evidence: Evidence, plan: Plan, context: CommandContext
 ) -> Sequence[PlannedStep]:
     """Add what the usual steps cannot know: a copy that the operator has, or can still make."""
-    if not steps or context.is_from_archive:
+    if not steps or context.is_copy:
         return steps
     if searches := list(_ask_for_copies(plan, context)):
         steps = step_order.add_searches(steps, searches)

@@ -22,6 +22,7 @@ from cursus.console.shell import quote_operands, quote_option
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.fs.files import names_in
+from cursus.evidence.live_copy import find_side
 from cursus.formats.metadata import access_risks
 from cursus.formats.recovery import incomplete_transactions, positions, salvage_report
 from cursus.formats.recovery.replace_record import ReplaceRecord
@@ -31,14 +32,15 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import is_exempt_from_retention
+from cursus.replay.losses import is_exempt_from_retention, never_loses_log_start
 from cursus.replay.plan import Plan
 from cursus.replay.survey.rescued import RESCUED
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
+from inspect_db.check.backup_directory import is_backup
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
-from inspect_db.check.steps import PlannedStep, add_cost_of_committing, add_notes
+from inspect_db.check.steps import Note, PlannedStep, add_cost_of_committing, add_notes
 from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import causes, output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
@@ -65,9 +67,19 @@ class CommandContext:
     is_only_a_check: bool = False
 
     @property
+    def is_backup(self) -> bool:
+        """Is the directory a backup that is not packed into an archive?"""
+        return not self.is_from_archive and is_backup(self.log_dir, self.settings)
+
+    @property
+    def is_copy(self) -> bool:
+        """Is the directory an archive or a backup, which no broker uses and no step replaces?"""
+        return self.is_from_archive or self.is_backup
+
+    @property
     def is_read_only(self) -> bool:
-        """Is the directory an archive or a backup, which must stay as it is?"""
-        return self.is_from_archive or is_unused_backup(self.log_dir)
+        """Do the commands that edit logs refuse the directory, as they do a copy of a backup?"""
+        return self.is_copy or is_unused_backup(self.log_dir)
 
     @property
     def may_repair(self) -> bool:
@@ -91,8 +103,10 @@ class CommandContext:
 
     def choose_directory(self, need: SpaceNeeded, *, prefer_parent: bool = False) -> str:
         """Choose the directory for new files. Raises :class:`output_folder.NoOutputDirectory`."""
+        side = find_side(os.path.realpath(self.log_dir))
+        backups = [*self.fill_from, *([str(side.parent)] if side else [])]
         return output_folder.choose_directory(
-            self.log_dir, need, self.settings, self.fill_from, prefer_parent=prefer_parent
+            self.log_dir, need, self.settings, backups, prefer_parent=prefer_parent
         )
 
     def choose_new_path(self, ending: str, need: SpaceNeeded) -> str:
@@ -191,25 +205,39 @@ KEEP_ARCHIVED_DIRECTORY: Final = PlannedStep(
     "To get the commands, run `inspect-db verdict` on the broker's own log directory, or on "
     "the unpacked archive.",
 )
+#: A backup must stay as it is, and `cursus replace` may refuse to install it.
+WORK_ON_COPY: Final = PlannedStep(
+    "rerun", "Run `inspect-db verdict` on that copy, with the same options."
+).with_notes(
+    "before",
+    "Copy or unpack these files into a new directory, because the next steps may change them.",
+    f"If the copy has a file {layout.CHECKSUM_LIST}, delete that.",
+)
 
 
-def build_steps_for_archive(offsets: cutover.RestorableOffsets) -> list[PlannedStep]:
-    """Return the only step that recovers an archive, which lacks the paths for commands."""
+def build_steps_for_copy(
+    context: CommandContext, evidence: Evidence, offsets: cutover.RestorableOffsets
+) -> list[PlannedStep]:
+    """Return the only step that recovers an archive or a backup into a new directory."""
+
+    def begin_step(commits_offsets: bool) -> PlannedStep:
+        if context.is_backup:
+            new_dir = context.choose_recovery_paths(evidence).new_dir
+            command = context.format_recover_command(new_dir, commits_offsets=commits_offsets)
+            return PlannedStep("build", "Build a recovered directory from this backup.", command)
+        options = (" --commit-offsets" if commits_offsets else "") + context.format_input_options()
+        command = f"inspect-db recover ARCHIVE -o NEW_DIR{options}"
+        action = f"Build a recovered directory from this archive with `{command}`."
+        return PlannedStep("build", action)
 
     def build_step(commits_offsets: bool) -> PlannedStep:
-        option = " --commit-offsets" if commits_offsets else ""
-        action = (
-            "Build a recovered directory from this archive with "
-            f"`inspect-db recover ARCHIVE -o NEW_DIR{option}`."
-        )
-        action = add_cost_of_committing(action, commits_offsets)
+        step = begin_step(commits_offsets)
+        step = replace(step, action=add_cost_of_committing(step.action, commits_offsets))
         prints = "That command prints the steps that install the directory"
         if commits_offsets and not offsets.subtract_commits().spared_records:
-            return PlannedStep("build", action).with_notes("after", f"{prints}.")
-        return PlannedStep(
-            "build",
-            action,
-            if_skipped="Without the offsets, consumers read their topics from the beginning.",
+            return step.with_notes("after", f"{prints}.")
+        return replace(
+            step, if_skipped="Without the offsets, consumers read their topics from the beginning."
         ).with_notes("after", f"{prints} and restore the consumer offsets.")
 
     return plan_recovering(build_step, has_offsets=bool(offsets.spared_by_commits))
@@ -268,7 +296,7 @@ def build_gap_steps(
 ) -> list[PlannedStep]:
     """Return the step that offers a recovery instead of keeping the gaps in ``topics``."""
     definitions = filter(None, map(plan.manifest.by_name.get, topics))
-    duration = "Until retention removes it, if ever, new backups fail"
+    duration = "Until retention passes it and you accept the loss, new backups fail"
     if permanent := [item.name for item in definitions if is_exempt_from_retention(item)]:
         duration = (
             f"Retention never removes it from {format_names(permanent)}, nor from any event or "
@@ -297,6 +325,42 @@ def build_gap_steps(
         return replace(step, command=command, is_manual=True).with_notes("after", drawbacks)
 
     return plan_recovering(add_command, has_offsets=has_consumer_offsets(plan))
+
+
+def build_accept_loss_step(
+    context: CommandContext, topics: Sequence[str], *, is_running: bool
+) -> PlannedStep:
+    """Return the step that ends the alarm about records that logs have lost at their start."""
+    saving = "First save what a backup still has, because `--keep` may then delete that backup"
+    if not context.fill_from:
+        saving += ": `inspect-db salvage BACKUP --topic TOPIC -o DIR`"
+    when = "stop the broker, run this command, and start it" if is_running else "run this command"
+    return PlannedStep(
+        "decide",
+        f"Decide whether to accept the loss at the start of {format_names(topics)}.",
+        f"cursus repair --log-dir {quote(context.log_dir)} --accept-loss --execute",
+        notes=(
+            Note("after", "Until you do, the verdict and new backups fail."),
+            Note("after", f"{saving}."),
+            Note("lead_in", f"To accept it, which keeps all offsets, {when}:"),
+        ),
+        is_manual=True,
+    )
+
+
+def ask_about_older_broker(plan: Plan) -> Iterator[PlannedStep]:
+    """Yield the other explanation for a log that begins later than its start record says."""
+    for partition in plan.partitions.values():
+        log = partition.log
+        definition = plan.manifest.by_name.get(log.topic)
+        is_late = log.start_record is not None and log.start_record.start < log.log_start
+        if is_late and not never_loses_log_start(definition, internal=log.internal):
+            yield PlannedStep(
+                "search",
+                "If upstream Cursus or a release before 0.34.0 has run here since, its retention "
+                'looks like this loss, so follow "Downgrade" in docs/upgrading.md instead.',
+            )
+            return
 
 
 def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> PlannedStep:

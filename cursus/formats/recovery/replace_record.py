@@ -19,6 +19,8 @@ MAX_BYTES: Final = 1 << 17
 #: The kind of directory that contains the guard. ``copy`` is an archive of which every file is
 #: still in the log directory too.
 Role = Literal["log_dir", "archive", "copy"]
+#: The mode of the directories of a finished archive.
+SEALED_FOLDER_MODE: Final = 0o500
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,8 @@ class CommandContext:
     same_topics: Sequence[str] = ()
     #: Nobody follows the steps, so the figures need not be those after a repair.
     is_only_a_check: bool = False
+    #: The user has turned off the configured backups, so each command must do that too.
+    no_backups: bool = False
 
     @property
     def is_backup(self) -> bool:
@@ -124,7 +126,7 @@ class CommandContext:
     def format_input_options(self) -> str:
         """Return the user's options for a command that reads the log directory and the backups."""
         return cutover.format_input_options(
-            self.backup_paths, self.config, same_topics=self.same_topics
+            self.backup_paths, self.config, same_topics=self.same_topics, no_backups=self.no_backups
         )
 
     def format_recover_command(self, new_dir: str, *, commits_offsets: bool = False) -> str:
@@ -135,6 +137,7 @@ class CommandContext:
             fill_from=self.backup_paths,
             config=self.config,
             same_topics=self.same_topics,
+            no_backups=self.no_backups,
             commits_offsets=commits_offsets,
         )
 

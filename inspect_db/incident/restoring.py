@@ -18,17 +18,17 @@ lazy import tempfile
 from cursus.console.display import safe_text
 from cursus.console.shell import quote
 from cursus.console.terminal import Command
-from cursus.evidence.checksums import find_backup_change, is_unused_backup
+from cursus.evidence.checksums import find_backup_change
 from cursus.evidence.errors import LogDirectoryError
 from cursus.evidence.fs.location import Location
 from cursus.evidence.live_copy import find_side, refuse_live_copy
-from cursus.evidence.recovery_report import report_path
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.formats.recovery.series_names import Grade, parse_name
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Incident, Offer, Step
+from inspect_db.check.backup_directory import is_backup, is_configured
 from inspect_db.check.judgement import Judgement, open_and_check
 from inspect_db.check.steps import PlannedStep, lay_out, to_rows
 from inspect_db.failure import Failure
@@ -54,7 +54,7 @@ def add_notice(
     config: str | None,
 ) -> Judgement:
     """Return the verdict with the notice that applies, if any."""
-    if not is_backup(location, settings):
+    if not is_backup(location.path, settings):
         return judgement
     assessment = judgement.assessment or Assessment()
     notice = _describe_backup(location, _is_healthy(plan, assessment), settings, config)
@@ -87,26 +87,18 @@ def drop_start_of_backup(
 ) -> Assessment:
     """Remove the step that starts a broker on a healthy backup, and a crash that never was."""
     if not (
-        assessment.incidents and is_backup(location, settings) and _is_healthy(plan, assessment)
+        assessment.incidents
+        and is_backup(location.path, settings)
+        and _is_healthy(plan, assessment)
     ):
         return assessment
     # A running broker's checkpoints lag in its backup. But only a crash leaves something to repair.
     return Assessment(() if plan.verdict == "starts_clean" else assessment.incidents)
 
 
-def is_backup(location: Location, settings: Mapping[str, Any]) -> bool:
-    """Is this a backup, on which no broker is meant to start?
-
-    A recovered directory has a checksum list too, and so has a backup that ``cp`` restored.
-    """
-    if not is_unused_backup(location.path) or os.path.lexists(report_path(location.path)):
-        return False
-    return _is_live_copy(location) or not _is_configured(location, settings)
-
-
 def refuse_configured_live_copy(location: Location, settings: Mapping[str, Any]) -> None:
     """Fail as the broker does, if its configuration names this live copy as the log directory."""
-    if _is_configured(location, settings):
+    if is_configured(location.path, settings):
         try:
             refuse_live_copy(settings["log_dir"])
         except LogDirectoryError as error:
@@ -115,11 +107,6 @@ def refuse_configured_live_copy(location: Location, settings: Mapping[str, Any])
 
 def _is_live_copy(location: Location) -> bool:
     return not location.is_copy and find_side(os.path.realpath(location.path)) is not None
-
-
-def _is_configured(location: Location, settings: Mapping[str, Any]) -> bool:
-    log_dir = settings.get("log_dir")
-    return log_dir is not None and os.path.realpath(log_dir) == os.path.realpath(location.path)
 
 
 def _is_healthy(plan: Plan, assessment: Assessment) -> bool:
@@ -138,7 +125,7 @@ def _describe_backup(
 ) -> Offer:
     is_live_copy = _is_live_copy(location)
     member = parse_name(os.path.basename(location.name))
-    log_dir = None if _is_configured(location, settings) else settings.get("log_dir")
+    log_dir = None if is_configured(location.path, settings) else settings.get("log_dir")
     sentences = ["This is a backup, so do not start a broker on it."]
     if is_live_copy:
         sentences = [
@@ -160,8 +147,8 @@ def _describe_backup(
     else:
         sentences += (
             "Prefer an intact backup.",
-            "If you have none, copy this one to the broker's empty log directory, and follow the "
-            "verdict there, because recovery steps can change the files.",
+            "A recovery can renumber the records of this one. To avoid that where possible, copy "
+            "it to the broker's empty log directory, and run the verdict there with --config.",
         )
     notice_type = _LiveCopyNotice if is_live_copy else Offer
     return notice_type(_IS_BACKUP, " ".join(sentences), command=None)

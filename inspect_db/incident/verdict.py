@@ -72,6 +72,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
+from inspect_db.check.backup_directory import is_backup
 from inspect_db.check.judgement import Judgement, judge, open_and_check
 from inspect_db.check.scrub_result import Scrub, describe_difference, describe_loss
 from inspect_db.failure import Failure
@@ -180,7 +181,8 @@ def assess_plan(
     if not (assessment.impact or offers):
         offers = tuple(retention.warn_of_overtaken_groups(plan))
     # Files that were unpacked from an archive say nothing about the broker's machine.
-    if not evidence.location.is_copy:
+    # No broker runs on a backup either, so its permissions stay as they are.
+    if not (evidence.location.is_copy or is_backup(evidence.location.path, settings)):
         host_offers = list(host_checks.check_host(evidence, plan, settings, config_file))
         # If wrong permissions hid files, the conclusions above are void.
         if denial := host_checks.explain_denial(plan, assessment, host_offers):

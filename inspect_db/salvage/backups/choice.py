@@ -43,7 +43,10 @@ class Choice(NamedTuple):
 def choose_copies(path: str, log_dir: str) -> Choice:
     """Sort the copies of a path by their names, each kind from the newest. Raises ``Failure``."""
     try:
-        copies = [it for it in list_copies(path, is_archive) if not it.is_set_aside]
+        listed = list_copies(path, is_archive)
+        copies = [it for it in listed if not it.is_set_aside]
+        if not any(it.member for it in copies):  # an earlier series is better than none
+            copies += (it for it in listed if it.member and not it.member.is_foreign)
         _require_access(os.path.join(path, live_copy.NAME_IN_SERIES))
         for copy in copies:
             if copy.series:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.copies import list_copies
 from cursus.evidence.live_copy import find_side
 from cursus.evidence.refusal import find_standing_losses, format_losses
 from cursus.replay.interfaces import Evidence
@@ -78,7 +79,8 @@ def _describe_saving(offer: Offer) -> str:
 
 
 def _list_live_copies(paths: Sequence[str]) -> list[Path]:
-    sides = (find_side(os.path.realpath(path)) for path in paths)
+    copies = (copy for path in paths for copy in list_copies(path) if copy.is_live)
+    sides = (find_side(os.path.realpath(copy.path)) for copy in copies if not copy.is_set_aside)
     return sorted({side.parent for side in sides if side})
 
 

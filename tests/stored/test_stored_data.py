@@ -20,13 +20,13 @@ from cursus.backup.live import health
 from cursus.backup.live.directory import CopyDirectory
 from cursus.backup.live.startup_check import read_scans
 from cursus.backup.live.state import State, read_document
-from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
 from cursus.backup.series.run import run_series
 from cursus.backup.series.status import read_status
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.target import resolve_target
 from cursus.client.sync import Client
+from cursus.evidence.copies import list_members
 from cursus.formats.record import Record
 from cursus.storage.disk.durable import Durable
 from inspect_db import fixtures

@@ -4,6 +4,6 @@ A *series* is the backups in one folder that are compared with each other and de
 
 Start with ``run``, which has the order of the steps. It gets facts from ``checks`` and
 ``live_losses``, lets the pure functions of ``decisions`` judge them, and changes the folder through
-``folder``. ``names`` says which entries are backups, ``advice`` finds the operator's next commands,
-and ``report`` formats what the command prints. A broker reads only ``status``, for its metrics.
+``folder``. ``advice`` finds the operator's next commands, and ``report`` formats what the command
+prints. A broker reads only ``status``, for its metrics.
 """

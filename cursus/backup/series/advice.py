@@ -9,8 +9,9 @@ from typing import Any
 from cursus.backup.series import checks, decisions, report
 from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.folder import SeriesFolder
-from cursus.backup.series.names import list_members
 from cursus.backup.series.request import Request
+from cursus.console.shell import quote
+from cursus.evidence.copies import list_members
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.live_copy import find_copy_in_series
 from cursus.formats.recovery.series_names import Grade, Member, format_time
@@ -78,5 +79,10 @@ class Adviser:
         return checks.count_restorable(self.settings, self.folder.locate(members))
 
     def _format_verdict(self, copies: Sequence[Path]) -> str:
-        config = self.request.find_config_for_verdict()
-        return report.format_verdict_command(self.request.log_dir, config, copies)
+        """Return the command that prints the recovery steps with exactly these copies."""
+        words = ["inspect-db verdict", quote(self.request.log_dir)]
+        if config := self.request.find_config_for_verdict():
+            words += ["--config", quote(config)]
+        if self.folder.path not in copies:
+            words.append("--no-backups")  # the configuration would add the series
+        return " ".join([*words, *(f"--fill-from {quote(str(path))}" for path in copies)])

@@ -22,7 +22,8 @@ import msgspec
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
-from cursus.backup.series.status import RECORD_NAME, RunRecord
+from cursus.backup.series.status import RunRecord
+from cursus.evidence.copies import RECORD_NAME
 from cursus.formats.recovery.series_names import (
     BEING_DELETED,
     OLD_SERIES_PREFIX,

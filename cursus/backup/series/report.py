@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.request import Request
 from cursus.console.name_lists import format_names, join_first
-from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.recovery.series_names import Grade, Member
 from cursus.replay.offset_gaps import OffsetGap
@@ -37,13 +36,6 @@ class Commands(NamedTuple):
         else:
             command = self.for_changed if has_changes else self.for_missing
             yield f"Check the log directory with: {command}"
-
-
-def format_verdict_command(log_dir: str, config: str | None, backups: Sequence[Path]) -> str:
-    """Return the command that prints the recovery steps."""
-    options = [f"--config {quote(config)}"] if config else []
-    options += (f"--fill-from {quote(str(path))}" for path in backups)
-    return " ".join(["inspect-db verdict", quote(log_dir), *options])
 
 
 def format_success(

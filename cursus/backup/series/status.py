@@ -10,12 +10,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from cursus.backup.series.names import list_members
+from cursus.evidence.copies import RECORD_NAME, list_members
 from cursus.evidence.fs.directory_lock import lock_folder as lock_folder
 from cursus.formats.recovery.series_names import Grade
 from cursus.storage.disk.durable import Durable
 
-RECORD_NAME: Final = "last-run.json"
 _MAX_RECORD_BYTES: Final = 1 << 16
 #: A backup with a later date was named by a wrong clock, and would hide the age of the others.
 _CLOCK_SKEW_SECONDS: Final = 3600

@@ -100,21 +100,21 @@ def list_copies(path: str, is_archive: Callable[[str], bool] = lambda _: False) 
 @contextmanager
 def freeze_copies(
     paths: Iterable[str], is_archive: Callable[[str], bool] = lambda _: False
-) -> Iterator[None]:
+) -> Iterator[Callable[[], bool]]:
     """Let this thread see the same copies, as they are now, until the block ends.
 
     A command does this before it reads the log directory. Otherwise, a new backup or an update of a
     live copy could have newer records than the command has seen, which would look like a loss.
+    Yields a function that says whether a nightly run has renamed or deleted a backup since.
     """
-    listed = dict(_frozen.get({}))
+    listed = {}
     for path in paths:
         with suppress(OSError, ValueError):  # the next call of ``list_copies`` reports that
             listed[os.path.abspath(path)] = list_copies(path, is_archive)
-    with (
-        _frozen.set(listed),
-        live_copy.freeze_backups(it.path for copies in listed.values() for it in copies),
-    ):
-        yield
+    copies = [it for found in listed.values() for it in found]
+    nightly = [it.path for it in copies if it.series and it.member]
+    with _frozen.set(listed), live_copy.freeze_backups(it.path for it in copies):
+        yield lambda: not all(map(os.path.lexists, nightly))
 
 
 def list_members(folder: Path, own_names: Collection[str] = ()) -> list[Member]:

@@ -80,7 +80,7 @@ def command(
     if len(log_dir) == 1:
         fill_from = options.choose_backups(log_dir[0], fill_from, settings, no_backups=no_backups)
     if fill_from and restoring.is_missing(log_dir[0]):
-        if not options.is_configured(log_dir[0], settings):
+        if not options.is_of_broker(log_dir[0], settings):
             raise Failure(restoring.explain_missing_directory(log_dir[0]))
         result, is_case = restoring.judge_missing_directory(log_dir[0], config, as_of), False
     else:

@@ -113,9 +113,6 @@ def suggest_backup(evidence: Evidence, plan: Plan, context: CommandContext) -> P
     return replace(way_out.SUGGEST_BACKUP, action=action)
 
 
-suggest_copies = suggest_backup
-
-
 # -- the assessment ----------------------------------------------------------------------
 
 

@@ -135,23 +135,32 @@ def check_and_assess(
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
-    with (
-        freeze_copies(fill_from, is_archive),
-        open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
-    ):
-        restoring.refuse_configured_live_copy(evidence.location, settings or {})
-        if is_incremental(plan):
-            return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        return assess_plan(
-            evidence,
-            plan,
-            config,
-            settings=settings or {},
-            fill_from=fill_from,
-            config_file=config_file,
-            same_topics=same_topics,
-            no_backups=no_backups,
-        )
+    while True:
+        with (
+            freeze_copies(fill_from, is_archive) as has_changed,
+            open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
+        ):
+            restoring.refuse_configured_live_copy(evidence.location, settings or {})
+            if is_incremental(plan):
+                return Judgement.of(plan)  # files are missing from the archive, not from the broker
+            try:
+                judgement = assess_plan(
+                    evidence,
+                    plan,
+                    config,
+                    settings=settings or {},
+                    fill_from=fill_from,
+                    config_file=config_file,
+                    same_topics=same_topics,
+                    no_backups=no_backups,
+                )
+            except Failure:
+                if not has_changed():
+                    raise
+            else:
+                # A nightly run may have deleted a backup while it was read, or renamed it.
+                if not (judgement.offers or judgement.data_may_be_missing) or not has_changed():
+                    return judgement
 
 
 def assess_plan(
@@ -266,6 +275,7 @@ def assess_safely(
             config=config_file,
             same_topics=same_topics,
             is_only_a_check=is_only_a_check,
+            no_backups=no_backups,
         )
         with stage("computing the impact"), explain_thread_limit(Failure):
             result = assess(evidence, plan, config, context)

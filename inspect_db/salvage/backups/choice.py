@@ -17,6 +17,8 @@ from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.evidence import live_copy
 from cursus.evidence.copies import Copy, find_undone, list_copies
+from cursus.evidence.repair.lost_records import ScannedLogs
+from cursus.evidence.repair.plan import check_repair, find_originals
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import find_backup_change, select_damage
 from cursus.replay.plan import Plan
@@ -120,8 +122,10 @@ def open_backups(
 
         for copy in (it for choice in choices for it in choice.first):
             add(copy)
-        for copy in (it for choice in choices for it in choice.reserve):
-            if _may_add_something(copy, opened, plan):
+        for choice in choices:
+            for copy in choice.reserve:
+                if not _may_add_something(copy, opened, evidence, plan):
+                    break  # an earlier one then adds nothing either
                 add(copy)
         backups = [it.backup for it in opened.values()]
         _require_topics(same_topics, backups)
@@ -146,7 +150,9 @@ def _identify(path: str) -> str:
     return live_copy.name_current_backup(os.path.realpath(path))
 
 
-def _may_add_something(copy: Copy, opened: Mapping[Copy, Comparison], plan: Plan) -> bool:
+def _may_add_something(
+    copy: Copy, opened: Mapping[Copy, Comparison], evidence: Evidence, plan: Plan
+) -> bool:
     """May this backup have something that the directory and the ``opened`` copies lack?"""
     intact = {
         known: it
@@ -159,23 +165,35 @@ def _may_add_something(copy: Copy, opened: Mapping[Copy, Comparison], plan: Plan
         return True
     if any(it.is_good and it.series == copy.series and it.time > copy.time for it in intact):
         return False  # a nightly run has shown that this one lacks nothing of the earlier ones
-    damage = select_damage(plan.findings)
-    plans = [it.backup.plan for it in intact.values()]
     ahead = {known for known, it in intact.items() if not it.is_backup_an_ancestor}
-    if not ahead and all(_has_originals(plans, plan, it) for it in damage):
-        return False
     # A later copy without damage has everything, unless it is a copy of the loss itself.
-    later = (known for known in ahead or intact if known.time >= copy.time)
-    return all(select_damage(intact[it].backup.plan.findings) for it in later)
+    later = (intact[it].backup for it in ahead or intact if it.time >= copy.time)
+    if not all(select_damage(it.plan.findings) for it in later):
+        return False
+    return bool(ahead) or not _cure_damage([it.backup for it in intact.values()], evidence, plan)
 
 
-def _has_originals(copies: Sequence[Plan], plan: Plan, damage: Finding) -> bool:
-    """Does one of the copies have an undamaged log with all offsets that this damage has hit?"""
+def _cure_damage(backups: Sequence[Backup], evidence: Evidence, plan: Plan) -> bool:
+    """Do these backups have all records that the directory is known to have lost?"""
+    if all(_has_offsets(backups, plan, it) for it in select_damage(plan.findings)):
+        return True
+    try:
+        originals = find_originals(evidence, ScannedLogs.of(plan), (it.evidence for it in backups))
+        if originals.without_copy or not originals.logs:
+            return False
+        repair = check_repair(evidence, originals, None, plan.as_of)
+    except OSError:  # the salvage reads the same files, and reports that
+        return False
+    return not (repair.damage or repair.gaps or repair.list_unproven_ends())
+
+
+def _has_offsets(backups: Sequence[Backup], plan: Plan, damage: Finding) -> bool:
+    """Does the damage name its offsets, and has one of the backups all of them in an intact log?"""
     key = next((key for key, it in plan.partitions.items() if damage in it.log.findings), None)
     lost = damage.lost
     if key is None or lost is None or lost.first_offset is None or lost.last_offset is None:
         return False
-    logs = (it.partitions[key].log for it in copies if key in it.partitions)
+    logs = (it.plan.partitions[key].log for it in backups if key in it.plan.partitions)
     return any(
         log.log_start <= lost.first_offset and lost.last_offset < log.log_end
         for log in logs

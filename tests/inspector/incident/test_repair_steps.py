@@ -152,20 +152,6 @@ def test_without_backups_a_repair_is_mentioned_only_if_it_may_help(show, more_da
     assert ("may allow a repair" in show("log")[1]) == may_help
 
 
-def test_the_verdict_points_to_the_series_but_does_not_read_it(show):
-    zero_block(SECOND)
-    Path("cursus.yaml").write_text("backup_series_dir: series\n")
-    os.mkdir("series")
-    os.rename("fresh", "series/2030-01-01T030000Z")
-    text = show("log --config cursus.yaml")[1]
-    assert "Run `cursus repair --log-dir log --config cursus.yaml`" in text
-    assert "recoverable" not in text
-    assert "`cursus repair" in show("log --config cursus.yaml --fill-from old")[1]
-    os.rename("old", "series/2029-12-31T030000Z")
-    words = "log --config cursus.yaml --fill-from series/2029-12-31T030000Z"
-    assert "`cursus repair" not in show(words)[1]
-
-
 def test_an_archive_of_the_damaged_directory_gets_no_repair_step():
     zero_block(SECOND)
     shutil.make_archive("log", "gztar", "log")

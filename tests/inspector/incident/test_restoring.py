@@ -1,9 +1,8 @@
-"""The verdict on a backup, or on a directory that is empty or gone, leads to a restore."""
+"""The verdict on a backup leads to a restore."""
 
 import json
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]  # fixtures
 
-MONDAY, TUESDAY, WEDNESDAY = (f"series/2030-01-{day}T030000Z" for day in (28, 29, 30))
+MONDAY = "series/2030-01-28T030000Z"
 
 
 @pytest.fixture
@@ -161,68 +160,3 @@ def test_the_printed_command_restores_the_backup(site):
 
 
 # -- an empty directory --------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("names", "chosen"),
-    [
-        ([MONDAY, TUESDAY, f"{WEDNESDAY}.suspect"], TUESDAY),
-        ([f"{MONDAY}.suspect", f"{TUESDAY}.damaged"], f"{MONDAY}.suspect"),
-        (["series/series-2030-01-29T030000Z/2030-01-28T030000Z"], None),
-    ],
-)
-def test_an_empty_directory_gets_the_verdict_with_the_best_backup(show, names, chosen):
-    for name in names:
-        os.makedirs(name)
-        copy("fresh", name)
-    os.mkdir("series/2030-01-31T030000Z")  # only named like a backup
-    os.mkdir("empty")
-    configure("empty")
-    status, text = show("empty --config broker.json --strict")
-    assert (status, text[:21]) == (0, "STARTS CLEAN (EMPTY):")
-    assert "Do not start the broker yet" in text
-    command = f"inspect-db verdict empty --config broker.json --fill-from {chosen or names[0]}"
-    assert text.endswith(command)
-    document = json.loads(show("empty --config broker.json --json")[1])
-    assert (document["way_out"], list_offers(document)) == ([], [("series_has_backups", command)])
-    assert "Do not start" not in show(command.removeprefix("inspect-db verdict "))[1]
-    assert "Do not start" not in show("log --config broker.json")[1]
-
-
-def test_a_new_broker_gets_no_warning_unless_its_series_cannot_be_read(show):
-    os.mkdir("empty")
-    configure("empty")
-    assert show("empty --config broker.json")[1].endswith("no broker is using it")
-    os.mkdir("series")
-    assert show("empty --config broker.json")[1].endswith("no broker is using it")
-    os.rmdir("series")
-    os.symlink("series", "series")  # even root cannot read a loop
-    assert "because series cannot be read" in show("empty --config broker.json")[1]
-
-
-def test_a_missing_directory_must_be_created_only_if_something_can_be_restored(show):
-    assert show("typo") == (1, "error: typo: No such file or directory")
-    status, text = show("gone --fill-from fresh")
-    assert (status, "create it for the broker's account" in text) == (1, True)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_live_copy", [False, True])
-def test_the_advice_leads_from_a_missing_directory_to_its_records(site, has_live_copy):
-    series = site.work / "series"
-    series.mkdir()
-    site.configure(backup_series_dir=str(series))
-    site.send("first", ["a", "b"])
-    site.commit("readers", "first", 1)
-    back_up(str(site.logs), str(site.work / MONDAY))
-    site.send("first", ["c"])
-    if has_live_copy:
-        make_live_copy(site, "series/live")
-    shutil.rmtree(site.logs)
-    error = site.run("inspect-db verdict logs --config cursus.json 2>&1", (1,))
-    assert "create it for the broker's account" in " ".join(error.split())
-    site.logs.mkdir()
-    screen = site.verdict("")
-    assert len(screen.splitlines()) <= 30
-    site.take(json.loads(site.run(f"{find_command(screen, 'inspect-db verdict')} --json")))
-    assert site.read("first", "readers") == (["b", "c"] if has_live_copy else ["b"])

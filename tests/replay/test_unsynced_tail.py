@@ -118,6 +118,8 @@ def test_the_verdict_the_salvage_and_the_dump_agree(logs, path, capsys):
 
 def test_the_salvage_keeps_the_snapshots_before_an_unwritten_one(logs, capsys):
     append_zeros(logs / SNAPSHOTS)
+    found = verdict_document(logs)
+    assert (found["verdict"], found["data_may_be_missing"]) == ("starts_with_repairs", False)
     assert salvage_with_report(str(logs), "saved").complete
     (saved,) = logs.parent.glob("saved/snapshots/*")
     assert "3 teas" in saved.read_text()

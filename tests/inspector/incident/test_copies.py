@@ -33,7 +33,7 @@ from inspect_db.incident import verdict
 from inspect_db.salvage import salvage_with_report
 
 RIDES = [f"ride-{number}" for number in range(30)]
-KEEP_ALL = {"log_retention_hours": -1}
+START_RECORD = "rides/partition_0.start"
 
 
 @pytest.fixture
@@ -42,12 +42,12 @@ def backup(history, tmp_path):
     return copy(history / "old", tmp_path / "backup")
 
 
-def save(logs, *copies, settings=None):
+def save(logs, *copies):
     """The report, and the saved rides."""
     folder = logs.parent / "saved"
     shutil.rmtree(folder, ignore_errors=True)
     names = list(map(str, copies))
-    report = salvage_with_report(str(logs), str(folder), fill_from=names, settings=settings)
+    report = salvage_with_report(str(logs), str(folder), fill_from=names)
     return report, read_values(folder)
 
 
@@ -76,41 +76,111 @@ def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup)
     assert save(logs, backup)[0].complete
 
 
+def expire(logs, segment):
+    """Let retention remove the oldest segment, under a limit that is then lifted again."""
+    os.utime(logs / segment, (time.time() - 2 * 86_400,) * 2)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.alter_topic("rides", {"retention_hours": 24})
+        assert len(runtime.storage.retain("rides", 0).removed) == 1
+        runtime.storage.alter_topic("rides", {"retention_hours": 0})
+
+
+def accept_loss(logs):
+    words = ["repair", "--log-dir", str(logs), "--accept-loss", "--execute"]
+    assert CliRunner().invoke(cursus, words, catch_exceptions=False).exit_code == 0
+
+
+EVENTS = {
+    "lose 0": lambda logs: remove(logs, FIRST),
+    "lose 10": lambda logs: remove(logs, SECOND),
+    "expire 0": lambda logs: expire(logs, FIRST),
+    "expire 10": lambda logs: expire(logs, SECOND),
+    "accept": accept_loss,
+    "lose record": lambda logs: (logs / START_RECORD).unlink(),
+}
+#: For each history: the gaps of ten offsets each, the first ride that a salvage with the backup
+#: has, and why ten rides are left in the backup.
+HISTORIES = {
+    "lose 0": (["missing"], 0, None),
+    "expire 0": (["expired"], 10, None),
+    "expire 0, lose 10": (["expired", "missing"], 10, None),
+    "lose 0, expire 10": (["missing", "expired"], 20, "retention has removed later records"),
+    "lose 10, expire 0": (["expired", "missing"], 10, None),
+    "lose 0, accept": (["accepted_loss"], 10, "An operator has accepted their loss"),
+    "lose 0, lose record": (["unknown"], 10, "No broker has recorded why"),
+}
+
+
+@pytest.mark.parametrize("history_name", HISTORIES)
+def test_only_lost_first_records_come_back(logs, backup, history_name):
+    reasons, first, explanation = HISTORIES[history_name]
+    for event in history_name.split(", "):
+        EVENTS[event](logs)
+    make_older(backup, 30)  # no age of a file decides anything
+
+    alone, _ = save(logs)
+    (gaps,) = (it.gaps for it in alone.partitions if it.topic == "rides")
+    expected = [(10 * n, 10 * n + 9, reason) for n, reason in enumerate(reasons)]
+    assert [(it.first, it.last, it.reason) for it in gaps] == expected
+    is_lost = "missing" in reasons
+    assert alone.complete != is_lost
+    assert verdict_document(logs)["data_may_be_missing"] == is_lost
+
+    report, saved = save(logs, backup)
+    stays_lost = history_name == "lose 0, expire 10"
+    assert (saved, report.complete) == (RIDES[first:], not stays_lost)
+    document = verdict_document(logs, backup)
+    assert document["data_may_be_missing"] == is_lost
+    comes_back = is_lost and not stays_lost
+    assert figures(document).get(("rides", "recoverable")) == (
+        ("exact", 10) if comes_back else None
+    )
+    offers = [it for it in document["offers"] if it["kind"] == "more_records"]
+    assert [(it["records"], explanation in it["text"]) for it in offers] == (
+        [(10, True)] if explanation else []
+    )
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("days", "settings", "back"), [(0, None, 20), (30, KEEP_ALL, 20), (30, None, 0)]
-)
-def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, days, settings, back):
+@pytest.mark.parametrize("history_name", ["expire 0, lose 10", "lose 0, expire 10"])
+def test_the_steps_end_the_alarm_and_bring_back_no_expired_record(logs, backup, history_name):
+    for event in history_name.split(", "):
+        EVENTS[event](logs)
+    steps = verdict_document(logs, backup)["way_out"]
+    follow({"way_out": [it for it in steps if it["kind"] != "decide"]})
+    assert save(logs)[1] == RIDES[HISTORIES[history_name][1] :]
+    assert verdict_document(logs)["verdict"] == "starts_clean"
+
+
+@pytest.mark.parametrize("lost", ["", "*.log", "*_segment_*", "*.start"])
+def test_a_copy_or_the_record_still_shows_what_had_expired(logs, backup, lost):
+    """The older backup has the expired rides, and the newer one the record of their removal."""
+    expire(logs, FIRST)
+    newer = copy(logs, logs.parent / "newer")
+    for path in logs.glob(f"rides/{lost}") if lost else ():
+        path.unlink()
+    if not lost:
+        shutil.rmtree(logs / "rides")
+    report, saved = save(logs, backup, newer)
+    (gaps,) = (it.gaps for it in report.partitions if it.topic == "rides")
+    assert (saved, [(it.last, it.reason) for it in gaps]) == (RIDES[10:], [(9, "expired")])
+    document = verdict_document(logs, backup, newer)
+    assert ("rides", "destroyed") not in figures(document)
+    assert "more_records" not in [it["kind"] for it in document["offers"]]
+
+
+def test_a_removed_topic_comes_back_from_an_old_backup(logs, backup):
     shutil.rmtree(logs / "rides")
-    make_older(backup, days)
-    report, saved = save(logs, backup, settings=settings)
-    assert (saved, report.complete) == (RIDES[:back], False)
-    with sources.open_source(str(logs)) as source:
-        judged = verdict.check_and_assess(source, settings=settings, fill_from=[str(backup)])
-    document = verdict.verdict_json(judged)
-    assert figures(document).get(("rides", "recoverable")) == (("exact", 20) if back else None)
-    assert list_offers(document) == ([] if back else [("more_records", "rides", 20)])
+    make_older(backup, 30)
+    report, saved = save(logs, backup)
+    assert (saved, report.complete) == (RIDES[:20], False)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("days", "settings", "first", "offers"),
-    [
-        (0, KEEP_ALL, 0, 0),
-        (0, None, 10, 10),
-        (30, None, 10, 0),
-        (0, {"log_retention_bytes": 100}, 10, 0),
-    ],
-    ids=["kept for ever", "unknown", "too old", "too large"],
-)
-def test_retention_decides_about_a_first_segment(logs, backup, days, settings, first, offers):
-    remove(logs, FIRST)
-    make_older(backup, days)
-    report, saved = save(logs, backup, settings=settings)
-    assert (saved, report.complete) == (RIDES[first:], True)
-    with sources.open_source(str(logs)) as source:
-        judged = verdict.check_and_assess(source, settings=settings, fill_from=[str(backup)])
-    assert (judged.verdict, sum(it.records for it in judged.offers)) == ("starts_clean", offers)
+def test_a_spare_copy_of_an_expired_segment_stays_out_beside_a_loss(logs):
+    shutil.copy(logs / FIRST, logs / f"{FIRST}.bak")
+    expire(logs, FIRST)
+    remove(logs, SECOND)
+    assert save(logs)[1] == RIDES[20:]
 
 
 def test_a_removed_topic_that_was_created_again_does_not_get_its_old_records(logs, backup):
@@ -234,52 +304,32 @@ def test_an_empty_directory_gets_the_backup_in_numbered_steps(logs, form):
     assert save(empty)[1] == RIDES
 
 
-@pytest.mark.parametrize("times", ["kept", "reset"])
-def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, times):
-    week = {"log_retention_hours": 168}
-    if times == "reset":
-        make_older(backup, 1)
-    remove(logs, FIRST)
-    with sources.open_source(str(logs)) as source:
-        judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
-    assert save(logs, backup, settings=week)[1] == RIDES
-    if times == "kept":
-        assert (judged.offers, judged.data_may_be_missing) == ((), True)
-        assert figures(verdict.verdict_json(judged)) == {
-            ("rides", "recoverable"): ("exact", 10),
-            ("notify", "never_read"): ("at_most", 2),  # it has passed them since the backup
-        }
-    else:
-        (offer,) = judged.offers
-        assert (offer.kind, offer.records, judged.assessment.recovery_steps) == ("recovery", 10, ())
-        assert "Retention may have removed them" in offer.text
-
-
 @pytest.mark.slow
 def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, backup):
-    week = {"log_retention_hours": 168}
     remove(logs, FIRST, SECOND)
     # The checksum files that are left prove that the backup has the same records.
-    report, rides = save(logs, backup, settings=week)
+    report, rides = save(logs, backup)
     assert (report.complete, len(rides)) == (True, 30)
     remove_checksums(logs)
     with sources.open_source(str(logs)) as source:
-        judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
+        judged = verdict.check_and_assess(source, fill_from=[str(backup)])
     assert (judged.data_may_be_missing, bool(judged.assessment.recovery_steps)) == (True, True)
     # Now the groups prove it, because they have kept their epochs.
-    assert (judged.offers, save(logs, backup, settings=week)[1]) == ((), RIDES)
+    assert (judged.offers, save(logs, backup)[1]) == ((), RIDES)
 
 
-def test_unread_records_that_no_named_copy_has_are_counted(logs, capsys):
+def test_a_group_that_retention_has_overtaken_is_told_exactly(logs):
+    expire(logs, FIRST)
     assert verdict_document(logs)["offers"] == []
-    remove(logs, FIRST, SECOND)  # notify is at 13, billing at 15, and the log begins at 20
-    for copies in ([], [copy(logs, logs.parent / "too late")]):
-        document = verdict_document(logs, *copies)
-        assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
-        assert list_offers(document) == [("overtaken_groups", None, None)]
-    assert run(["verdict", str(logs), "--strict"]) == 0
-    said = " ".join(capsys.readouterr().out.split())
-    assert 'Groups "billing", "notify" will miss up to 7 unread records of "rides/0".' in said
+    expire(logs, SECOND)  # notify is at 13, billing at 15, and the log begins at 20
+    document = verdict_document(logs)
+    assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
+    (offer,) = document["offers"]
+    missed = 'Groups "billing", "notify" will miss offsets 13 to 19 of "rides/0", '
+    assert f"{missed}which retention had deleted under retention_hours=24 by 20" in offer["text"]
+    (logs / START_RECORD).unlink()
+    (offer,) = verdict_document(logs)["offers"]
+    assert (missed in offer["text"], "retention" in offer["text"]) == (True, False)
 
 
 @pytest.mark.parametrize("command", ["verdict", "recover -o new", "salvage -o new"])

@@ -1,4 +1,4 @@
-"""A log has lost every segment that its backup has, as after a jump of the clock."""
+"""A log has lost every segment that its backup has."""
 
 import re
 import shlex
@@ -15,7 +15,6 @@ from inspect_db.failure import Failure
 from inspect_db.salvage import salvage_with_report
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/salvage-reference.md").read_text()
-SETTINGS = {"log_retention_hours": 168}
 
 
 def delete_closed_segments(logs, topic):
@@ -75,7 +74,6 @@ def count_filled(logs, *, group=(), event=None, accident=None, same_topics=()):
         str(logs.with_name("saved")),
         "debits",
         fill_from=[str(backup)],
-        settings=SETTINGS,
         same_topics=same_topics,
     )
     return sum(part.records for part in report.partitions[0].filled)

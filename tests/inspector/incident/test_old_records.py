@@ -155,22 +155,18 @@ def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_
     with BlockingRuntime.start(str(shop)) as runtime:
         runtime.storage.alter_topic("orders", {"retention_hours": 24})
         send(runtime.storage, "orders", int(shares_a_partition), partition=1)
-    backup, young = (copy(shop, shop.parent / name) for name in ("backup", "young"))
+    backup = copy(shop, shop.parent / "backup")
     with BlockingRuntime.start(str(shop)) as runtime:
         storage = runtime.storage
         for topic in ("orders", "prices"):
             send(storage, topic)
             storage.partition(topic, 0).roll()
-        make_older(7, shop, backup)
+        make_older(7, shop)
         assert storage.retain("orders", 0).removed == (0,)
         assert storage.compact("prices", 0).records_removed == 3
         send(storage, "orders")
     document = verdict_document(shop, backup)
     assert (document["offers"], document["data_may_be_missing"]) == ([], False)
-    # The times of this copy do not show that its records were old enough.
-    assert [(it["topic"], it["records"]) for it in verdict_document(shop, young)["offers"]] == [
-        ("orders", 3)
-    ]
 
 
 @pytest.mark.slow

@@ -94,9 +94,10 @@ def test_a_commit_that_may_have_expired_is_not_certainly_incomplete(tmp_path):
             teller.publish("debits", [value] * 4)
         debits.roll()
         teller.transfer([1])
-    expired = (layout.segment_log(0, 0), layout.segment_index(0, 0))
+    # Without the start record, nothing shows why the first segment is gone.
+    unknown = (layout.segment_log(0, 0), layout.segment_index(0, 0), layout.start_file_name(0))
     lost = layout.segment_log(0, 6)
-    for name in (*expired, lost):
+    for name in (*unknown, lost):
         (logs / "debits" / name).unlink()
     report = salvage_with_report(str(logs), str(tmp_path / "saved"))
     assert [it.certainty for it in report.incomplete_transactions if it.epoch == 0] == ["possible"]

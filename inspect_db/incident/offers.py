@@ -82,7 +82,6 @@ def list_offers(
     *,
     rebuilds: bool,
     installed: Backup | None = None,
-    **_: int,
 ) -> Iterator[Offer]:
     """Yield the optional steps, starting with those for the newest backup.
 
@@ -100,7 +99,7 @@ def list_offers(
         all_leftovers = list_leftovers(installed_directory, after_filling=False)
     else:
         all_leftovers = list_leftovers(directory, after_filling=rebuilds)
-    if rebuilds and not context.is_from_archive:
+    if rebuilds and not context.is_copy:
         # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)

@@ -53,7 +53,7 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     if (
         source is None
         or source.kind != "directory"
-        or context.is_from_archive
+        or context.is_copy
         or comparison.is_backup_an_ancestor
     ):
         return False

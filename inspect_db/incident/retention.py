@@ -96,7 +96,7 @@ def find_expiring_topics(evidence: Evidence, plan: Plan, settings: Mapping[str, 
     return sorted(topics)
 
 
-def warn_of_overtaken_groups(plan: Plan, **_: bool) -> Iterator[Offer]:
+def warn_of_overtaken_groups(plan: Plan) -> Iterator[Offer]:
     """Name the groups whose committed offsets are below the start of a log, and say why."""
     if not plan.after:
         return

@@ -22,9 +22,9 @@ from typing import Any
 from msgspec import structs
 
 from cursus.console.suggestions import suggest_name
+from cursus.evidence.copies import freeze_copies
 from cursus.evidence.fs.bad_blocks import COPY_WITH_DDRESCUE, FAILING_DISK
 from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import freeze_backups
 from cursus.formats.recovery import salvage_report
 from cursus.formats.recovery.salvage_report import (
     Report,
@@ -36,12 +36,14 @@ from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import with_renames_reverted
 from inspect_db.failure import Failure
 from inspect_db.salvage.backups import policies
-from inspect_db.salvage.backups.copies import open_backups, reject_interrupted_replace
+from inspect_db.salvage.backups.choice import open_backups
+from inspect_db.salvage.backups.copies import reject_interrupted_replace
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.salvage.report import build_report
 from inspect_db.salvage.writing.output import abandon, create_directory, finish
 from inspect_db.salvage.writing.workers import Progress
+from inspect_db.sources.file_types import is_archive
 
 
 def salvage(
@@ -54,7 +56,7 @@ def salvage(
     """Save the records of one ``topic``, of several, or of all. Raises :class:`Failure`.
 
     ``output`` is the path of a new or empty directory outside the log directory. ``fill_from`` are
-    the paths of backups from which lost records are taken.
+    the backups, archives, series or live copies from which lost records are taken.
     """
     return list(salvage_with_report(log_dir, output, topic, fill_from=fill_from).partitions)
 
@@ -103,7 +105,7 @@ def salvage_and_keep_open(
     ``times_dir`` is a directory for the times of the records (``times``).
     """
     with (
-        freeze_backups(fill_from),
+        freeze_copies(fill_from, is_archive),
         sources.open_source(log_dir) as source,
         open_and_check(source.require_files()) as checked,
         with_renames_reverted(*checked) as (evidence, plan, renames),
@@ -159,7 +161,7 @@ def _explain_absent_topics(directory: DirectorySalvage, log_dir: str, topics: Se
         message += f"; {cause.path}: {cause.message}"
     if only_in_backups := list_leftovers(directory, after_filling=True):
         message += (
-            f"; but {only_in_backups[0]}. `inspect-db verdict` with the same --fill-from prints "
+            f"; but {only_in_backups[0]}. `inspect-db verdict` with the same backups prints "
             "the command that gets it"
         )
     known = {name for name, _ in directory.plan.partitions}

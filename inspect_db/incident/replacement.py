@@ -14,7 +14,7 @@ result of the broker's startup check on them.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus import layout
@@ -31,7 +31,7 @@ from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.steps import PlannedStep
 from inspect_db.incident import applications, impact, lost_and_found, output_folder, retention
 from inspect_db.incident.losses import UNKNOWN, Count
-from inspect_db.incident.way_out import CommandContext
+from inspect_db.incident.way_out import ACCEPT_INCOMPLETE, RERUN_VERDICT, CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
@@ -48,26 +48,28 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     The backup must be a whole, healthy log directory. It must not be an earlier state of this
     directory, because then its additional data was deleted on purpose.
     """
-    backup = comparison.backup
+    return (
+        _can_install(comparison.backup, context)
+        and not select_faults(comparison.backup.plan.findings)
+        and not comparison.is_backup_an_ancestor
+        and comparison.has_all_of_the_directory()
+    )
+
+
+def _can_install(backup: Backup, context: CommandContext) -> bool:
     source, plan = backup.source, backup.plan
-    if (
-        source is None
-        or source.kind != "directory"
-        or context.is_copy
-        or comparison.is_backup_an_ancestor
-    ):
+    if source is None or source.kind != "directory" or context.is_copy:
         return False
     # One command cannot unpack an archive inside an archive. In that case, the backup's path in the
     # outer archive differs from the path to which it was extracted.
     unpackable = source.location.path.endswith(_get_path_in_archive(backup))
-    faulty = select_faults(plan.findings) or find_backup_change(plan.findings)
+    faulty = plan.verdict in {"refuses", "undetermined"} or find_backup_change(plan.findings)
     # The records of a partition that no broker opens would not be served: for example, a broker
     # deletes them when it finishes an interrupted truncation.
     serves_all_logs = all(
         item.is_opened_by_broker or not item.log.record_count for item in plan.partitions.values()
     )
-    usable = unpackable and serves_all_logs and not (faulty or plan.in_use)
-    return usable and comparison.has_all_of_the_directory()
+    return unpackable and serves_all_logs and not (faulty or plan.in_use)
 
 
 def has_only_journal(plan: Plan) -> bool:
@@ -78,15 +80,19 @@ def has_only_journal(plan: Plan) -> bool:
 def assess_empty_directory(
     directory: DirectorySalvage, context: CommandContext
 ) -> tuple[Backup, Assessment, list[PlannedStep]] | None:
-    """For an empty directory, return the newest backup, the assessment, and the steps."""
-    if not (directory.plan.holds_nothing and directory.backup_comparisons) or directory.plan.in_use:
+    """For an empty directory, return the newest backup, the assessment, and the steps.
+
+    A directory in which a broker has begun anew counts as empty, and its records are saved.
+    """
+    is_empty = directory.plan.holds_nothing and not directory.plan.in_use
+    lost = [it for it in directory.backup_comparisons if is_empty or it.has_begun_anew]
+    if not (comparison := _choose_backup(lost, context)):
         return None
-    comparison = sort_newest_first(directory.backup_comparisons)[0]
     backup = comparison.backup
     leftovers = [
         item for item in list_leftovers(directory, after_filling=False) if item.backup is backup
     ]
-    if not (leftovers and can_replace(comparison, context)) or _has_stale_checksums(backup):
+    if not leftovers:
         return None
     risk = _describe_risk(directory.plan, comparison, context)
     try:
@@ -102,16 +108,28 @@ def assess_empty_directory(
             "run `inspect-db salvage` on the archive that this command creates. That also saves "
             "records which the backup has, so compare them before you send any."
         )
+    saving = []
+    if not is_empty:
+        state = "was begun anew on an empty volume"
+        try:
+            saving = list(_save_new_records(directory, context))
+        except output_folder.NoOutputDirectory:
+            return None
     install = PlannedStep("install", "Install the backup in the log directory.", replace_command)
-    steps = [
-        cutover.STOP,
-        lost_and_found.SEARCH,
-        *([PlannedStep("install", "Unpack the backup.", unpack)] if unpack else []),
-        install.with_notes("after", *warnings),
+    starting = [
         cutover.START,
         cutover.START_APPLICATIONS.with_notes(
             "before", applications.REBUILD_PROJECTIONS
         ).with_notes("after", NEW_COPY_ADVICE),
+    ]
+    steps = [
+        cutover.STOP,
+        *saving,
+        lost_and_found.SEARCH,
+        *([PlannedStep("install", "Unpack the backup.", unpack)] if unpack else []),
+        install.with_notes("after", *warnings),
+        # The newest backup has the most records, and the earlier ones may cure its damage.
+        *([RERUN_VERDICT] if select_faults(backup.plan.findings) else starting),
     ]
     text = (
         f"Data is missing. The directory {state}, but {backup.label} has "
@@ -131,6 +149,40 @@ def assess_empty_directory(
     )
     rows += impact.make_row("never_read", UNKNOWN)
     return backup, Assessment((Incident("missing", text),), tuple(rows), (), NOT_EXAMINED), steps
+
+
+def _choose_backup(lost: Sequence[Comparison], context: CommandContext) -> Comparison | None:
+    """Return the newest backup, if it can be installed. In a series, try the earlier ones too."""
+    for comparison in sort_newest_first(lost):
+        backup = comparison.backup
+        is_intact = not _has_stale_checksums(backup)
+        if not backup.is_of_series:
+            return comparison if is_intact and can_replace(comparison, context) else None
+        others = (it.backup for it in lost if it is not comparison)
+        is_of_the_loss = any(
+            Comparison(backup.evidence, backup.plan, it).has_begun_anew for it in others
+        )
+        if is_intact and _can_install(backup, context) and not is_of_the_loss:
+            return comparison
+    return None
+
+
+def _save_new_records(
+    directory: DirectorySalvage, context: CommandContext
+) -> Iterator[PlannedStep]:
+    """Yield the step that saves what was written to the wrong volume, before a mount hides it."""
+    logs = [it.log for it in directory.plan.partitions.values() if not it.log.internal]
+    if not (any(it.record_count for it in logs) or (logs and directory.plan.in_use)):
+        return
+    size = cutover.estimate_salvage_bytes(output_folder.sum_file_sizes(directory.evidence))
+    output = context.choose_new_path("new-records", output_folder.SpaceNeeded(size))
+    command = f"inspect-db salvage {quote(context.log_dir)} -o {quote(output)} --no-backups"
+    step = PlannedStep("save", "Save the new records.", f"{command} {ACCEPT_INCOMPLETE}")
+    yield step.with_notes(
+        "after",
+        "Do this also before you mount the right volume.",
+        "At the end, send those that you need with `cursus produce --jsonl -f FILE`.",
+    )
 
 
 def offer_replacement(

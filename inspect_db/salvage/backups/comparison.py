@@ -32,6 +32,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats import timestamps
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
@@ -225,6 +226,8 @@ class Comparison:
         If so, a difference such as a deleted topic was made on purpose. Otherwise the directory is
         older than the backup, or has another history.
         """
+        if self.has_begun_anew:
+            return False
         # A deleted topic has no epoch that the backup could exceed.
         topics = (topic for topic in self.backup_partitions if topic in self.plan.topics.topics)
         if self.is_backup_ahead or any(
@@ -234,6 +237,27 @@ class Comparison:
         if layout.INTERNAL_TOPIC not in self._damaged_topics and self._may_have_other_groups():
             return False
         return not self.plan.holds_nothing
+
+    @cached_property
+    def has_begun_anew(self) -> bool:
+        """Has a broker started on an empty volume since this backup of its series?
+
+        Without groups, the content looks as if somebody had deleted each topic. But the empty logs
+        of ``__consumer_offsets`` would then have kept their times.
+        """
+        if not self.backup.is_of_series or self._evidence.get(layout.RESTORE_HISTORY):
+            return False
+        partitions = self.plan.partitions.values()
+        # A recovery or retention explains why no record is the same.
+        if any(it.log.log_start or RESTORE_PRODUCER in it.producers.from_log for it in partitions):
+            return False
+        logs = [it for it in self._evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
+        return (
+            bool(logs)
+            and all(it.mtime_ns >= self.backup.changed_ns for it in logs)
+            and any(it.log.record_count for it in self.backup.plan.partitions.values())
+            and not any(map(self.shares_records, self.backup_partitions))
+        )
 
     def _may_have_other_groups(self) -> bool:
         """May the backup's ``__consumer_offsets`` come from another history?"""

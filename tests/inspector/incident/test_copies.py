@@ -147,7 +147,9 @@ def test_the_steps_end_the_alarm_and_bring_back_no_expired_record(logs, backup, 
     for event in history_name.split(", "):
         EVENTS[event](logs)
     steps = verdict_document(logs, backup)["way_out"]
-    follow({"way_out": [it for it in steps if not it["text"].startswith("Decide")]})
+    # The step that restores the offsets needs a running broker.
+    steps = [it for it in steps if not (it["owner"] or it["text"].startswith("Decide"))]
+    follow({"way_out": steps})
     assert save(logs)[1] == RIDES[HISTORIES[history_name][1] :]
     assert verdict_document(logs)["verdict"] == "starts_clean"
 

@@ -17,7 +17,7 @@ from threading import Event
 from typing import Final, Protocol
 
 from cursus import layout
-from cursus.backup.channel import Limits, OpenFile
+from cursus.backup.channel import OpenFile
 from cursus.catalogue.findings import Finding
 from cursus.evidence.fs.bad_blocks import read_up_to
 from cursus.evidence.fs.hashing import digest_of_hole, zeros
@@ -62,8 +62,6 @@ class Source(Protocol):
     broker_is_running: bool
     #: The free space that the broker needs to accept writes, if known.
     min_free_bytes: int | None
-    #: The limits that the broker applies, if it is running.
-    limits: Limits | None
     mismatch: Finding | None
     marked_tails: Mapping[str, int]
     size: int

@@ -165,7 +165,6 @@ class _StoppedBrokerSource:
 
     broker_is_running = False
     min_free_bytes: int | None = None
-    limits: channel.Limits | None = None
 
     def __init__(self, log_dir: str, *, locked: bool) -> None:
         self._absent_lock_path = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
@@ -239,7 +238,6 @@ class RunningBrokerSource:
             raise BackupError(_OTHER_VERSION)
         self.size = started.size
         self.min_free_bytes: int | None = started.min_free_bytes
-        self.limits: channel.Limits | None = started.limits
         entries = (self._receive(CutEntry) for _ in range(started.non_file_count))
         self.non_files: Mapping[str, FileStatus] = {
             decode_safe_path(item): item.status for item in entries

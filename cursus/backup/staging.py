@@ -28,7 +28,6 @@ from itertools import filterfalse
 from typing import Final
 
 from cursus import layout
-from cursus.backup.channel import Limits
 from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
 from cursus.backup.free_space import Reserve
 from cursus.backup.sources import open_source
@@ -61,7 +60,7 @@ class Backup:
     """A finished backup. ``size`` is the apparent size of its files in bytes.
 
     ``running`` says whether a broker was running. ``left_out`` lists the links and special files
-    that were not copied. ``limits`` are those that a running broker has reported.
+    that were not copied.
     """
 
     path: str
@@ -70,7 +69,6 @@ class Backup:
     running: bool
     left_out: tuple[str, ...]
     warnings: tuple[str, ...] = ()
-    limits: Limits | None = None
 
 
 def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: None) -> Backup:
@@ -246,7 +244,6 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
             filterfalse(layout.is_dispensable, sorted(source.non_files.keys() - directories))
         ),
         warnings=(*attributes.warnings(target), *warnings),
-        limits=source.limits,
     )
 
 

@@ -48,7 +48,7 @@ from cursus.backup.copy_files import log_bytes
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
 from cursus.host.system import O_TMPFILE
-from cursus.server.backup_facts import FactRecorder, read_limits
+from cursus.server.backup_facts import FactRecorder
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus
 from cursus.storage.errors import StoreError, reason
@@ -208,8 +208,7 @@ def _refuse(connection: socket.socket, problem: str, *, retryable: bool = False)
 
 def _announce_cut(listing: Listing, non_file_count: int, storage: Storage) -> CutStarted:
     size = sum(status.size for status in listing.values() if status.type == "file")
-    reserve = storage.space.reserve()
-    return CutStarted(__version__, size, non_file_count, reserve, read_limits(storage))
+    return CutStarted(__version__, size, non_file_count, storage.space.reserve())
 
 
 def _send_non_files(listing: Listing, connection: socket.socket, storage: Storage) -> None:

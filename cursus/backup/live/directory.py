@@ -13,7 +13,6 @@ from typing import Final
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
-from cursus.backup.live.health import REFUSAL, read_losses
 from cursus.backup.live.lock_holder import describe_lock_holder
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.spare import is_side
@@ -23,6 +22,7 @@ from cursus.evidence.fs.directory_lock import lock_folder
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES, find_side
+from cursus.evidence.refusal import REFUSAL, read_losses
 from cursus.evidence.repair.plan import Repair
 from cursus.host.access import Account, can_write_in
 from cursus.host.mounts import is_mount_point
@@ -136,7 +136,7 @@ def can_follow_repair(backup: str, repair: Repair) -> bool:
     """
     if (side := find_side(os.path.realpath(backup))) is None:
         return True
-    with suppress(OSError, BackupError):  # an update reports these
+    with suppress(OSError):  # an update reports this
         refused = read_losses(side.parent)
         for log in repair.originals.logs:
             path, copied = log.entry.path, Path(backup, log.entry.path)

@@ -10,22 +10,10 @@ from cursus.backup.live.state import read_document, write_document
 from cursus.evidence.live_copy import read_update_time
 from cursus.storage.disk.durable import Durable
 
-REFUSAL: Final = "refusal.json"
 #: Has the seconds after which the copy is stale, if that is not the default.
 _MAX_AGE: Final = "max-age.json"
 #: The alert ``CursusLiveCopyOverdue`` fires at the same age.
 _DEFAULT_MAX_AGE_SECONDS: Final = 600.0
-
-
-def read_losses(copy: Path) -> dict[str, str]:
-    """Return the paths whose loss has stopped the updates, with the reasons.
-
-    Raises ``OSError`` and :class:`BackupError`.
-    """
-    try:
-        return read_document(copy / REFUSAL, dict[str, str])
-    except FileNotFoundError:
-        return {}
 
 
 def is_stale(copy: Path) -> bool:

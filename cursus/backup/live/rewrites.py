@@ -14,7 +14,6 @@ from cursus.evidence.fs.files import open_file
 from cursus.formats import record, timestamps
 from cursus.formats.metadata.aggregate_files import iter_snapshot_headers
 from cursus.replay.checks.journal_scan import JournalScan, scan_journal
-from cursus.replay.checks.transactions import expiration_period
 
 _LENGTH_BYTES: Final = 4
 
@@ -62,16 +61,15 @@ def read_journal(path: Path) -> JournalScan:
 
 
 def keeps_transactions(
-    old: JournalScan, new: JournalScan, expirations_ms: list[int], time_at_start: int | None
+    old: JournalScan, new: JournalScan, expiration_ns: int, time_at_start: int | None
 ) -> bool:
     """A rewrite drops only expired transactional IDs, and never lowers a revision.
 
-    ``expirations_ms`` has the periods that the broker has used. If it has started since the old
-    copy, ``time_at_start`` is the latest time that its journal had then.
+    If the broker has started since the old copy, ``time_at_start`` is the latest time that its
+    journal had then.
     """
-    now = timestamps.from_unix_ns(time.time_ns())
     # A transaction that is open in the copy can have ended and expired since then too.
-    expired_before = now - min(map(expiration_period, expirations_ms))
+    expired_before = timestamps.from_unix_ns(time.time_ns()) - expiration_ns
     for name, before in old.latest.items():
         if before.expired or before.updated_at < expired_before:
             continue

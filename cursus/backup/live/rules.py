@@ -9,15 +9,15 @@ the journal and the snapshot files that are not, and about the markers without w
 not read a log. ``startup_check`` guards the other files.
 
 Each loss is remembered by the path of its file or topic, such as ``orders/``, until an update
-succeeds. None of the broker's work excuses such a path, because retention, compaction or a new
-topic with the same name would soon make the loss look like that work.
+succeeds. None of the broker's work excuses such a path, because compaction or a new topic with the
+same name would soon make the loss look like that work. Only an operator can accept a lost log.
 
-A *run* lasts from a start of the broker to its stop. The broker can say which segments it has
-removed in its present run, but those of earlier runs must be inferred (``removals``).
+A *run* lasts from a start of the broker to its stop.
 """
 
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -25,16 +25,22 @@ from typing import Final
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError
-from cursus.backup.live import removals, rewrites
+from cursus.backup.live import rewrites
 from cursus.backup.live.source import UpdateSource
 from cursus.backup.live.state import CopiedFile, CopiedTopic, State, classify, identify, take_stamp
 from cursus.catalogue.findings import FormatError
+from cursus.evidence.refusal import format_losses
 from cursus.formats.metadata import manifest
+from cursus.formats.metadata.log_start import Cause, Removal, StartRecord
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind
+from cursus.replay.checks.log_start import explain_start
+from cursus.replay.losses import never_loses_log_start
+from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 
 _CHANGED: Final = "has lost or changed bytes that the copy has"
 _GONE: Final = "is gone, but the broker has not removed it"
+_UNRECORDED: Final = "is gone, and so is the start record that would say whether it has expired"
 _DAMAGED_MARKER: Final = "is gone or corrupt, and a broker needs this marker"
 _UNDECLARED: Final = f"is not declared, because {layout.MANIFEST} has lost the topic"
 _WENT_BACK: Final = f"has earlier settings, because {layout.MANIFEST} has gone back"
@@ -63,13 +69,6 @@ def refuse_losses(reasons: Mapping[str, str | None]) -> None:
     """Raise :class:`RefusedError` if one of these paths has a reason."""
     if found := {path: why for path, why in sorted(reasons.items()) if why}:
         raise RefusedError(format_losses(found), found)
-
-
-def format_losses(losses: Mapping[str, str]) -> str:
-    """Name the first of these losses, and count them."""
-    first = min(losses)
-    more = f" (one of {len(losses):,} damaged files)" if len(losses) > 1 else ""
-    return f"{first} {losses[first]}{more}"
 
 
 def is_topic_path(path: str) -> bool:
@@ -112,7 +111,6 @@ class Rules:
             for it in definitions
             if (directory := source.directories.get(it.name))
         }
-        self._known_limits = removals.list_limits_since(old, source.facts)
         self._lost_topics = {it: why for it in old.topics if (why := self._find_topic_loss(it))}
         #: The topics whose files must continue those of the copy.
         self._continued_topics = {
@@ -227,14 +225,9 @@ class Rules:
     def _logs(self) -> dict[tuple[str, int], list[str]]:
         return _group_logs(self._source.files)
 
-    def check_listing(self) -> None:
-        """Refuse unless a broker's work explains each topic and file that the cut lacks."""
-        still_absent = self.lost_files.keys() - self._source.files.keys()
-        refuse_losses(
-            {f"{topic}/": why for topic, why in self._lost_topics.items()}
-            | dict.fromkeys(self._find_gone_files(), _GONE)
-            | {path: self.lost_files[path] for path in still_absent}
-        )
+    def check_topics(self) -> None:
+        """Refuse unless a broker's work explains each topic that the cut lacks."""
+        refuse_losses({f"{topic}/": why for topic, why in self._lost_topics.items()})
         # The manifest lacks what the running broker has. This is not remembered as a loss, because
         # the copy has not had these topics or settings yet, and the broker will write them again.
         for topic, revision in sorted(self._facts.revisions.items()):
@@ -243,55 +236,94 @@ class Rules:
             if self._definitions[topic].revision < revision:
                 raise RefusedError(f"{topic}/ {_WENT_BACK}")
 
-    def _find_gone_files(self) -> set[str]:
-        """Return the files that the cut lacks, although no broker has removed them.
+    def check_gone_files(
+        self, read_record: Callable[[str], StartRecord | None], last_offsets: Mapping[str, int]
+    ) -> None:
+        """Refuse unless a broker's work explains each file that the cut lacks.
 
-        ::
+        ``read_record`` reads a start record of the cut. ``last_offsets`` are those of the copy's
+        logs. The first row that applies decides::
 
             The absent file                          What has happened               Lost
-            the journal, or a snapshot file          no broker removes these         yes
+            a log below the start of its partition   see ``_explain_starts``         by its cause
             a log that the broker still counts       deleted under the broker        yes
-            a log that this run has had and dropped  retention or compaction         no
-            a log that was gone before this run      retention or compaction, or     unless it is
-                                                       deleted before the start        removable
+            a log that compaction can have emptied   compaction                      no
+            another log, the journal, or snapshots   no broker removes these         yes
         """
-        gone = set(filter(self._must_continue, self._old.files.keys() - self._source.files.keys()))
-        gone_logs = {it for it in gone if classify(it).kind is FileKind.SEGMENT_LOG}
-        never_removed = gone - gone_logs
-        return (
-            never_removed
-            | self._find_logs_deleted_under_broker()
-            | self._find_logs_deleted_before_start(gone_logs)
-        )
+        old, files = self._old, self._source.files
+        if not old.files:
+            return  # a first update has no better state to keep
+        causes = self._explain_starts(read_record, last_offsets)
+        gone = set(filter(self._must_continue, old.files.keys() - files.keys() - causes.keys()))
+        lost = {it for it in gone if not self._may_be_emptied(it)}
+        lost |= self._facts.missing_logs.difference(old.missing_logs)
+        lost |= {log for log, cause in causes.items() if cause == "lost"}
+        # Retention removes the index first, so an index without its log is proof enough.
+        unknown = {log for log, cause in causes.items() if cause == "unknown"}
+        lost |= {log for log in unknown if layout.index_of_log(log) in files}
+        accepted = {log for log, cause in causes.items() if cause == "accepted_loss"}
+        still_absent = self.lost_files.keys() - files.keys() - accepted
+        refuse_losses(dict.fromkeys(lost, _GONE) | {it: self.lost_files[it] for it in still_absent})
+        # If the copy has followed a broker that keeps start records, one of them has vanished along
+        # with these logs. That is no known loss, so it is not remembered.
+        if unknown and old.has_start_records and not self._is_same_run:
+            raise RefusedError(format_losses(dict.fromkeys(unknown, _UNRECORDED)))
 
-    def _find_logs_deleted_under_broker(self) -> set[str]:
-        """Return the logs that the broker has begun to miss, even if the copy never had them."""
-        is_first_update = not self._old.files
-        if is_first_update:
-            return set()  # it has no better state to keep
-        newly_missing = self._facts.missing_logs.difference(self._old.missing_logs)
-        return {it for it in newly_missing if classify(it).topic not in self._lost_topics}
+    def _explain_starts(
+        self, read_record: Callable[[str], StartRecord | None], last_offsets: Mapping[str, int]
+    ) -> dict[str, Cause]:
+        """Return the cause for each log that the start of its partition has passed since the copy.
 
-    def _find_logs_deleted_before_start(self, gone_logs: set[str]) -> set[str]:
-        """Return the logs that this run never had, and that no earlier run can have removed."""
+        A loss from before the copy began, or a gap that the copy has too, belongs to no such log.
+        """
+        causes: dict[str, Cause] = {}
+        old_logs, lost_before = _group_logs(self._old.files), _group_logs(self.lost_files)
+        for key, logs in self._logs.items():
+            (topic, partition), start = key, _read_base(logs[0])
+            copied = old_logs.get(key, []) if topic in self._continued_topics else []
+            bases = [_read_base(it) for it in copied] or [0]
+            if topic not in self.topics or start <= bases[0]:
+                continue
+            record = read_record(layout.topic_file(topic, layout.start_file_name(partition)))
+            for removal in self._list_removals(topic, record, start):
+                known = (*copied, *lost_before.get(key, ()))
+                removed = [it for it in known if _overlaps(removal, it, last_offsets)]
+                if removal.cause == "lost" and not removed and removal.first >= bases[-1]:
+                    # These records were written and lost between two updates.
+                    name = layout.segment_log(partition, removal.first)
+                    removed = [layout.topic_file(topic, name)]
+                for log in removed:  # retention can have removed the rest of a log that was cut
+                    if causes.get(log, "retention") == "retention" or removal.cause == "lost":
+                        causes[log] = removal.cause
+        return causes
+
+    def _list_removals(
+        self, topic: str, record: StartRecord | None, start: int
+    ) -> tuple[Removal, ...]:
+        definition = self._definitions[topic]
+        if record and record.lifecycle_epoch != definition.lifecycle_epoch:
+            record = None
+        is_exempt = never_loses_log_start(definition, internal=topic == layout.INTERNAL_TOPIC)
+        return explain_start(record, start, is_exempt=is_exempt)
+
+    def _may_be_emptied(self, path: str) -> bool:
+        """Compaction removes an emptied segment with its index, but only behind a compacted one."""
+        name, files = classify(path), self._source.files
+        if name.kind is not FileKind.SEGMENT_LOG:
+            return False
         if self._is_same_run:
-            return set()  # this run had all logs of the copy
-        never_had = gone_logs - self._facts.logs_at_start
-        if not never_had:
-            return set()
-        return never_had.difference(self._find_removable(_group_logs(never_had)))
-
-    def _find_removable(self, partitions: Iterable[tuple[str, int]]) -> Iterator[str]:
-        """Yield the logs of these partitions that an earlier run of the broker can have removed."""
-        old_files, files = self._old.files, self._source.files
-        old_logs = _group_logs(old_files)
-        for topic, partition in partitions:
-            now = self._definitions[topic]
-            before = self._old_definitions.get(topic, now)
-            settings = removals.list_possible_settings(before, now, self._known_limits)
-            copied, left = old_logs[topic, partition], self._logs.get((topic, partition), [])
-            history = removals.PartitionHistory(topic, settings, copied, left, old_files, files)
-            yield from history.find_removable()
+            return True  # this run had all logs of the copy, and reports those that it misses
+        topic = self._definitions[name.topic or ""]
+        logs = self._logs.get((topic.name, name.partition or 0), [])
+        if not 0 < (place := bisect_left(logs, path)) < len(logs):
+            return False
+        previous = logs[place - 1]
+        is_altered = topic.revision != self._old.topics[topic.name].revision
+        return (
+            (is_altered or COMPACT in topic_settings(LogSettings(), topic).policies)
+            and layout.compaction_marker(previous, files[previous].size) in files
+            and layout.index_of_log(path) not in files
+        )
 
     # -- files that are not continued ----------------------------------------------------
 
@@ -328,9 +360,11 @@ class Rules:
 
     def _find_journal_loss(self, old_path: Path, new_path: Path) -> str | None:
         old, new = rewrites.read_journal(old_path), rewrites.read_journal(new_path)
-        expirations_ms = [it.transactional_id_expiration_ms for it in self._known_limits]
+        # The period of the last update can have applied until the broker's last start.
+        period = self._facts.id_expiration_ns
+        period = min(period, self._old.id_expiration_ns or period)
         time_at_start = None if self._is_same_run else self._facts.journal_time_at_start
-        if not rewrites.keeps_transactions(old, new, expirations_ms, time_at_start):
+        if not rewrites.keeps_transactions(old, new, period, time_at_start):
             return "has lost transactions that the copy has"
         return _CHANGED if new.problem else None
 
@@ -358,6 +392,15 @@ class Rules:
             log = layout.log_of_marker(path) or ""
             return log in files and files[log].size == name.number
         return name.kind is FileKind.LIFECYCLE_EPOCH
+
+
+def _read_base(log: str) -> int:
+    return classify(log).base or 0
+
+
+def _overlaps(removal: Removal, log: str, last_offsets: Mapping[str, int]) -> bool:
+    base = _read_base(log)
+    return base < removal.end and removal.first <= last_offsets.get(log, base)
 
 
 def _group_logs(paths: Iterable[str]) -> dict[tuple[str, int], list[str]]:

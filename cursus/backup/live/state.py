@@ -7,7 +7,6 @@ from typing import Literal
 import msgspec
 
 from cursus import layout
-from cursus.backup.channel import Limits
 from cursus.backup.copy_files import BackupError
 from cursus.storage.disk.durable import Durable, FileStatus
 
@@ -48,14 +47,16 @@ class CopiedTopic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class State(msgspec.Struct):
-    """The content of one side. ``run_id`` and ``missing_logs`` are from ``BrokerFacts``."""
+    """The content of one side, and those ``BrokerFacts`` that the next update compares."""
 
     version: Literal[1] = 1
     run_id: str = ""
     missing_logs: list[str] = []
     topics: dict[str, CopiedTopic] = {}
     files: dict[str, CopiedFile] = {}
-    limits: Limits | None = None
+    id_expiration_ns: int | None = None
+    #: False in the copies of releases whose broker wrote no start records.
+    has_start_records: bool = False
 
 
 def identify(status: FileStatus) -> Identity:

@@ -2,9 +2,9 @@
 
 An update changes only the spare side, so it can end at any moment::
 
-    1  lock the copy and its spare side, get a cut, check what its listing lacks (``rules``), and
-       leave out its strays
-    2  mark the spare side as unfinished
+    1  lock the copy and its spare side, get a cut, check its topics (``rules``), and leave out its
+       strays
+    2  mark the spare side as unfinished, and check the files that are gone (``rules``)
     3  for each file that has only grown, append what the current side has more, and then the
        broker's new bytes. Copy the other changed files as a whole. Release the cut
     4  check those that replace an older copy (``rules``)
@@ -49,7 +49,7 @@ from cursus.backup.live.state import (
 from cursus.backup.staging import describe_os_error, retry_lost_cuts
 from cursus.catalogue.findings import FormatError
 from cursus.evidence.live_copy import BACKUP, CURRENT, STATE
-from cursus.formats.metadata import checkpoints, manifest
+from cursus.formats.metadata import checkpoints, log_start, manifest
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.room import DISK_FULL_ERRNOS
@@ -142,6 +142,8 @@ class _Update:
                 strays = self._check_listing(self._read_definitions(manifest_entry))
                 self._prepare_spare()
                 stack.callback(self._spare.discard_incoming)
+                scans = startup_check.read_scans(self._current.parent)
+                self._check_gone_files(scans)
                 self._copy_changed_files(manifest_entry)
             self._rules.check_replaced(self._replaced)
             self._copy_unchanged_files()
@@ -150,10 +152,11 @@ class _Update:
                 missing_logs=sorted(source.facts.missing_logs),
                 topics=self._rules.topics,
                 files=self._files,
-                limits=source.facts.limits,
+                id_expiration_ns=source.facts.id_expiration_ns,
+                has_start_records=True,
             )
             self._spare.place_files(state)
-            self._check_startup()
+            self._check_startup(scans)
             self._spare.finish(state, began_ns)
         self._copy.hashes = {key: it for key, it in self._copy.hashes.items() if key in self._files}
         self._copy.strays = strays
@@ -167,12 +170,24 @@ class _Update:
         self._rules = rules.Rules(self._old, self._current, self._losses, source, definitions)
         strays = source.leave_out_strays({it.name for it in definitions})
         source.refuse_special_files()
-        self._rules.check_listing()
+        self._rules.check_topics()
         return strays
 
-    def _check_startup(self) -> None:
+    def _check_gone_files(self, scans: startup_check.Scans) -> None:
+        """Finish step 2."""
+        ends = {log: it.last_offset for log, it in scans.items() if it.last_offset is not None}
+        self._rules.check_gone_files(self._read_start_record, ends)
+
+    def _read_start_record(self, path: str) -> log_start.StartRecord | None:
+        """The broker passes each file only once, so this also copies it."""
+        if (entry := self._source.take(copied=(), path=path)) is None:
+            return None
+        with entry.file:
+            self._copy_if_valid(entry)
+            return _decode_start_record(entry)
+
+    def _check_startup(self, scans: startup_check.Scans) -> None:
         """Do step 6."""
-        scans = startup_check.read_scans(self._current.parent)
         if scans:  # otherwise, no update has checked the markers of the copy
             self._rules.check_markers(self._files)
         if not scans or self._files != self._old.files:
@@ -187,7 +202,7 @@ class _Update:
             raise rules.RefusedError(f"{entry.path} is damaged: {error.message}") from None
 
     def _prepare_spare(self) -> None:
-        """Do step 2."""
+        """Begin step 2."""
         copy, source = self._copy, self._source
         reserve = Reserve(copy.log_dir, str(self._side), source.min_free_bytes)
 
@@ -221,23 +236,26 @@ class _Update:
         unchanged = set(filter(self._is_unchanged, source.files))
         source.skip(unchanged)
         # While damage lasts, an attempt must end before it has copied all that is new since then.
-        damaged = sorted(self._rules.lost_files.keys() - unchanged, reverse=True)
+        damaged = sorted(self._rules.lost_files.keys() & source.files.keys() - unchanged)[::-1]
         if layout.MANIFEST not in unchanged:
             self._files[layout.MANIFEST] = self._copy_file(manifest_entry)
         copied: list[str] = []
         while (entry := source.take(copied, damaged.pop() if damaged else None)) is not None:
             with entry.file:
-                try:
-                    if _is_invalid_checkpoint(entry):
-                        self._invalid_checkpoints.append(entry.path)
-                        self._spare.remove(entry.path)
-                    else:
-                        self._files[entry.path] = self._copy_file(entry)
-                except OSError as error:
-                    source.confirm(copied=())  # a lost cut explains a file that has become shorter
-                    error.filename = error.filename or f"cannot copy {entry.path}"
-                    raise
+                self._copy_if_valid(entry)
             copied = [entry.path]
+
+    def _copy_if_valid(self, entry: SourceFile) -> None:
+        try:
+            if _is_invalid_checkpoint(entry):
+                self._invalid_checkpoints.append(entry.path)
+                self._spare.remove(entry.path)
+            else:
+                self._files[entry.path] = self._copy_file(entry)
+        except OSError as error:
+            self._source.confirm(copied=())  # a lost cut explains a file that has become shorter
+            error.filename = error.filename or f"cannot copy {entry.path}"
+            raise
 
     def _copy_unchanged_files(self) -> None:
         """Do step 5."""
@@ -346,10 +364,15 @@ class _Update:
             yield data
 
 
+def _decode_start_record(entry: SourceFile) -> log_start.StartRecord | None:
+    return log_start.decode(entry.file.pread(log_start.MAX_BYTES, 0))
+
+
 def _is_invalid_checkpoint(entry: SourceFile) -> bool:
-    """A backup validates without a high-watermark checkpoint, but not with an invalid one."""
-    if classify(entry.path).kind is not FileKind.HWM:
-        return False
+    """A restore is right without a start record or a high watermark, so no invalid one is kept."""
+    kind = classify(entry.path).kind
+    if kind is not FileKind.HWM:
+        return kind is FileKind.START_RECORD and _decode_start_record(entry) is None
     try:
         checkpoints.decode_hwm(entry.file.pread(checkpoints.MAX_NUMBER_BYTES + 1, 0))
     except FormatError:

@@ -1,6 +1,5 @@
 """A live copy follows the work of a broker, and no damage."""
 
-import json
 import os
 import shutil
 import signal
@@ -17,6 +16,7 @@ from cursus.client.sync import Client, EventStore
 
 pytestmark = pytest.mark.slow
 SNAPSHOTS = layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_SNAPSHOTS)
+START = "orders/partition_0.start"
 RETAINING = {"log_retention_check_interval_ms": 50}
 FOREIGN, GONE, SHORTER = "was emptied, restored", "is gone, but the broker", "has lost or changed"
 
@@ -121,6 +121,8 @@ def test_a_new_copy_follows_a_broker_that_has_a_gap_already(shop):
     remove_segment(shop.list_logs("orders")[1])
     shop.run("mkdir second; for n in 1 2 3; do cursus backup --log-dir logs --update second; done")
     assert len(list(shop.root.glob("second/current/backup/orders/*.log"))) == 3
+    purge(shop)  # the start record now names the gap
+    shop.run("cursus backup --log-dir logs --update second")
 
 
 def test_later_retention_does_not_hide_damage(shop):
@@ -344,14 +346,6 @@ def test_a_live_copy_is_never_repaired_itself(shop, name):
     assert "is a live copy, which must stay" in " ".join(shop.run(command, [1]).split())
 
 
-def test_an_expired_log_whose_index_stays_is_not_taken_for_retention(shop):
-    limit = {"log_retention_bytes": 6000}
-    shop.stop()
-    (log := shop.list_logs("orders")[0]).unlink()
-    shop.start(**limit)
-    shop.require_refusal(f"{log.name} {GONE}")
-
-
 def test_later_compaction_does_not_hide_damage(shop):
     shop.start(log_record_checksums=False)
     shop.send("prices", 9, key="pear")
@@ -441,23 +435,10 @@ def require_copy_of_the_rest(shop, topic):
     assert shop.restore(topic)[-1] == shop.sent[topic][-1]
 
 
-def test_the_copy_follows_retention_before_a_restart_with_a_higher_limit(shop):
-    shop.start(log_retention_bytes=20_000, **RETAINING)
-    shop.copy.update()
-    oldest = shop.list_logs("orders")[0]
-    shop.send("orders", 12)
-    wait_for(lambda: not oldest.exists())
-    # As on a file system without extended attributes, only the copy knows the earlier limit.
-    os.setxattr(shop.logs / layout.LOG_DIR_LOCK, "user.cursus.runs", b"\xff")
-    shop.start(log_retention_bytes=1 << 30)
-    require_copy_of_the_rest(shop, "orders")
-
-
 def test_the_copy_follows_the_retention_of_a_run_that_it_has_missed(shop):
-    shop.start(log_retention_bytes=1, **RETAINING)
-    wait_for(lambda: len(shop.list_logs("orders")) == 1)
-    shop.start()
+    purge(shop)
     require_copy_of_the_rest(shop, "orders")
+    assert (shop.backup / START).read_bytes() == (shop.logs / START).read_bytes()
 
 
 def test_the_copy_follows_a_purge_before_a_restart(shop):
@@ -479,35 +460,77 @@ def test_the_copy_follows_compaction_before_a_change_of_the_policy_and_a_restart
     require_copy_of_the_rest(shop, "prices")
 
 
-def forget_limits(shop):
-    """Give the copy a state that lacks the limits, as a stored one can."""
-    path = shop.folder / "current/state.json"
-    state = json.loads(path.read_text())
-    del state["limits"]
-    path.write_text(json.dumps(state))
+def purge(shop):
+    """Let retention pass all closed segments, in a run that no update sees."""
+    shop.start(log_retention_bytes=1, **RETAINING)
+    wait_for(lambda: len(shop.list_logs("orders")) == 1)
+    shop.start()
 
 
-def lower_the_limit_earlier(shop):
-    for settings in ({"log_retention_bytes": 1}, {}):
-        shop.start(**settings)
-        shop.copy.update()
+@pytest.mark.parametrize("number", [0, 1, 5], ids=["first", "second", "never copied"])
+def test_a_loss_that_retention_has_passed_is_refused_until_it_is_accepted(shop, number):
+    shop.send("orders", 16)
+    shop.stop()
+    remove_segment(log := shop.list_logs("orders")[number])
+    purge(shop)
+    shop.require_refusal(f"{log.name} {GONE}")
+    shop.stop()
+    shop.run("cursus repair --log-dir logs --accept-loss --execute")
+    shop.start()
+    require_copy_of_the_rest(shop, "orders")
+    assert b"accepted_loss" in (shop.backup / START).read_bytes()
+    assert not (shop.folder / "refusal.json").exists()
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        forget_limits,
-        lower_the_limit_earlier,
-        lambda shop: shop.start(log_retention_hours=1000),
-        lambda shop: alter_topic(shop, "orders", retention_hours=1000),
-    ],
-)
-def test_changed_settings_excuse_no_segment_that_none_of_them_removes(shop, change):
-    change(shop)
+def test_the_updates_go_on_when_a_lost_first_segment_is_put_back(shop):
     shop.stop()
     remove_segment(log := shop.list_logs("orders")[0])
-    shop.start(log_retention_hours=2000)
+    shop.start(log_retention_bytes=6000)  # by which it would have expired
     shop.require_refusal(f"{log.name} {GONE}")
+    shop.stop()
+    shop.run(f"cp -p live/current/backup/orders/{log.stem}.* logs/orders")
+    shop.start()
+    shop.copy.update()
+    assert shop.restore() == shop.sent["orders"]
+
+
+def test_a_torn_start_record_is_left_out_until_the_broker_has_written_it_again(shop):
+    purge(shop)
+    shop.copy.update()
+    os.truncate(shop.logs / START, 30)
+    output = shop.run("cursus backup --log-dir logs --update live")
+    assert f"check its disk: {START}" in output
+    assert not (shop.backup / START).exists()
+    require_copy_of_the_rest(shop, "orders")
+    shop.start()
+    shop.copy.update()
+    assert b'"cause":"unknown"' in (shop.backup / START).read_bytes()
+
+
+def test_a_segment_that_vanishes_with_its_start_record_is_kept_but_is_no_known_loss(shop):
+    shop.stop()
+    remove_segment(log := shop.list_logs("orders")[0])
+    (shop.logs / START).unlink()
+    shop.start()
+    shop.require_refusal(f"{log.name} is gone, and so is the start record")
+    assert not (shop.folder / "refusal.json").exists()
+
+
+@pytest.mark.parametrize("is_index_left", [False, True])
+def test_a_copy_from_before_the_start_records_follows_unless_an_index_shows_a_loss(
+    shop, is_index_left
+):
+    state = shop.folder / "current/state.json"
+    state.write_text(state.read_text().replace('"has_start_records":true', '"limits":[168,-1,1]'))
+    shop.stop()
+    (shop.logs / START).unlink()
+    log = shop.list_logs("orders")[0]
+    (os.unlink if is_index_left else remove_segment)(log)
+    shop.start()
+    if is_index_left:
+        shop.require_refusal(f"{log.name} {GONE}")
+    else:
+        require_copy_of_the_rest(shop, "orders")
 
 
 def test_the_copy_follows_a_journal_whose_open_transaction_has_expired(shop):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from server.process_help import fetch, get, run_process
-from server.running import Client
+from server.running import Client, wait_for
 from support.alert_rules import (
     ALERTS,
     expect,
@@ -83,11 +83,10 @@ def test_one_alert_names_the_topic_and_the_command(tmp_path: Path, topic: str, p
     alert = {
         "exp_labels": {"severity": "critical"} | ({"topic": topic} if topic else {}),
         "exp_annotations": {
-            "summary": f"The broker has started, but data may be missing in {place}.",
-            "description": "Save the warning that the broker logged at startup. Stop the "
-            "applications and the broker. Then run `inspect-db verdict LOG_DIR`, with "
-            "`--fill-from BACKUP` if you have a backup, and follow its steps. A restart can end "
-            "this alert, but brings no data back.",
+            "summary": f"The broker runs, but data may be missing in {place}.",
+            "description": "Save the warnings in the log of the broker. Stop the applications and "
+            "the broker. Then run `inspect-db verdict LOG_DIR --config FILE`, and follow its "
+            "steps. A restart can end this alert, but brings no data back.",
         },
     }
     check = {"alertname": "CursusDataMissing", "eval_time": "0m", "exp_alerts": [alert]}
@@ -150,6 +149,35 @@ def test_a_gap_raises_the_alert_at_every_start(tmp_path: Path) -> None:
         page = scrape_after_start(log_dir)
         assert 'cursus_startup_loss_findings{code="segment_offsets_gap",topic="orders"} 1.0' in page
         require_alerts(tmp_path, page, {"CursusDataMissing"})
+
+
+@needs_promtool
+def test_a_lost_first_segment_raises_the_alert_for_good_and_a_purge_does_not(
+    tmp_path: Path,
+) -> None:
+    log_dir, pages = tmp_path / "logs", []
+    settings = {"log_segment_bytes": 1500, "log_retention_check_interval_ms": 20}
+    with BrokerProcess(log_dir, **settings) as broker, sync.Client(broker.address) as client:
+
+        def scrape() -> None:
+            pages.append(fetch(broker.metrics_port, "/metrics").body.decode())
+
+        for topic in ("orders", "purged"):
+            client.create_topic(topic, 1)
+            with sync.Producer(client) as producer:
+                for _ in range(4):
+                    producer.send(topic, "x" * 900)
+        for path in log_dir.glob("orders/*_00000000000000000000.*"):
+            path.unlink()
+        scrape()
+        for topic in ("orders", "purged"):
+            client.alter_topic(topic, retention_bytes=1)
+        wait_for(lambda: len(list(log_dir.glob("[op]*/*.log"))) == 2)
+        scrape()
+    for page in (*pages, scrape_after_start(log_dir)):
+        losses = re.findall(r"(?m)^cursus_startup_loss_findings(.*)", page)
+        assert losses == ['{code="log_head_missing",topic="orders"} 1.0']
+    require_alerts(tmp_path, pages[-1], {"CursusDataMissing"})
 
 
 @needs_promtool

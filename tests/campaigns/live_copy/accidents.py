@@ -6,6 +6,7 @@ The accidents of the campaigns ``advice`` and ``salvage`` change a table of file
 
 import os
 import shutil
+from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,7 +23,7 @@ WEIGHTS = STRAYS | {
     "lose_topic": 5,
     "lose_manifest": 1,
     "lose_offsets": 1,
-    "delete_oldest": 3,
+    "lose_first_segments": 20,
     "mark_manifest": 0.5,
     "old_offsets": 1,
     "old_part": 3,
@@ -43,7 +44,7 @@ WEIGHTS = STRAYS | {
     "spoil_file": 24,
 }
 #: A part of the name of each kind of file that ``spoil_file`` hits, with its weight.
-KINDS = {".compacted-": 4, "_epoch": 3, ".hwm": 3, JOURNAL: 2} | dict.fromkeys(
+KINDS = {".compacted-": 4, ".start": 3, "_epoch": 3, ".hwm": 3, JOURNAL: 2} | dict.fromkeys(
     (".index", ".crc", ".producers", ".dat", MANIFEST), 1
 )
 
@@ -145,6 +146,16 @@ class Accident(FaultScenario):
     def empty_disk(self):
         self.drop("")
         return _describe("emptied the directory")
+
+    def lose_first_segments(self):
+        """Somebody frees space, with or without the other files of the segments."""
+        logs = sorted(self.logs("rides", "payments", "offers", "trial", least=0))
+        partitions = groupby(logs, lambda it: it.partition("_segment")[0])
+        closed = self.rng.choice([it for _, group in partitions if (it := [*group][:-1])])
+        lost, is_whole = closed[: self.rng.choice([1, 1, 2, 9])], self.rng.random() < 0.8
+        for log in lost:
+            self.drop(log.removesuffix("log") if is_whole else log)
+        return _describe(f"deleted {'the segments' if is_whole else 'only'} {', '.join(lost)}")
 
     def cut_log(self):
         name = self.pick(self.logs(""))

@@ -3,6 +3,8 @@
 A seed has two rounds of work, an accident, more work and a repair. It ends at its first violation:
 
 refused    ordinary work, a stray file or a stray directory stops the updates
+alarm      after ordinary work, the broker's alert fires or a verdict fails
+silent     first segments are lost, but an update, the alert or a verdict passes
 stale      after an update, the copy lacks an acknowledged record that was not deleted on purpose
 lost       after an accident, the copy gives up a record that was not deleted on purpose
 restore    `cursus replace` refuses the copy, or a broker on the result lacks what the copy had
@@ -14,6 +16,7 @@ stuck      the updates do not go on after a repair that has not asked for a new 
 import argparse
 import asyncio
 import io
+import json
 import logging
 import shutil
 import sys
@@ -35,8 +38,10 @@ from cursus.backup.copy_files import BackupError
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.update import LiveCopy
 from cursus.cli.main import run as run_cursus
+from cursus.server.monitoring.lost_starts import count_lost_starts
 from cursus.storage.disk.durable import Durable
 from cursus.storage.metadata.aggregate_store import AggregateFiles
+from inspect_db.cli.program import run as run_inspector
 
 
 class ViolationError(Exception):
@@ -69,6 +74,11 @@ class Seed:
     def is_damaged(self):
         return any(it.name not in accidents.STRAYS for it in self.accidents)
 
+    @property
+    def has_lost_start(self):
+        """Is that the only accident? A second one can remove the start record too."""
+        return bool(self.ledger.vanished) and len(self.accidents) == 1
+
     def note(self, step):
         self.steps.append(step)
         self.clock.advance(MINUTE, self.logs)
@@ -81,13 +91,15 @@ class Seed:
         self.note(self.work.set_up())
         self.nights = [copy_of(self.logs)] * 2
         self.begin_copy()
-        for _ in range(2):
+        for is_first_round in (True, False):
             for is_night in (True, False, False):
                 self.do_some(self.rng.randint(2, 8))
                 if is_night:
                     self.nights[1] = copy_of(self.logs)
                 self.update()
             self.do_some(self.rng.choice([0, 0, 3]))
+            if is_first_round:  # a repair can leave other signs of its accident
+                self.check_alarms(is_due=False)
             self.suffer_accidents()
             self.repair()
         self.do_some(3)
@@ -142,6 +154,8 @@ class Seed:
             self.copy = self.make_copier()
             self.note("start a new copier")
         error = self.attempt_update(self.copy)
+        if self.has_lost_start and not (error and (self.folder / "refusal.json").exists()):
+            raise ViolationError(f"silent: the copy does not remember a loss: {error}")
         if self.is_damaged:
             return not error
         if error:
@@ -177,8 +191,6 @@ class Seed:
             raise ExcusedError
         if not error:
             self.positions = {it: at for it, at in self.positions.items() if it in ledger.positions}
-            self.work.limits.clear()
-            self.work.note_limits()
         if not error or isinstance(error, RefusedError):
             self.work.compacted.clear()
             for accident in self.accidents:
@@ -220,17 +232,30 @@ class Seed:
         return None
 
     def run_command(self, name, log_dir, *words):
-        """Run ``cursus`` in this process, which has the seed's clock. Return status and output."""
         self.archive = self.make_path("archive")
-        words = ["cursus", name, "--log-dir", log_dir, *words, "--archive", self.archive]
-        output = io.TextIOWrapper(io.BytesIO(), write_through=True)
-        arguments = patch.object(sys, "argv", [*map(str, words), "--execute"])
-        with arguments, redirect_stdout(output), redirect_stderr(output):
-            try:
-                status = run_cursus()
-            except SystemExit as end:
-                status = end.code
-        return status, " ".join(output.buffer.getvalue().decode().split())
+        words = [name, "--log-dir", log_dir, *words, "--archive", self.archive, "--execute"]
+        return run_in_process(lambda _: run_cursus(), *words)
+
+    # -- alarms ----------------------------------------------------------------------------
+
+    def check_alarms(self, is_due):
+        """Ask the broker's alert, and the verdict with and without its configuration."""
+        self.counts["alarms checked after a loss" if is_due else "alarms checked after work"] += 1
+        series, config = self.make_path("series"), self.make_path("config").with_suffix(".json")
+        series.mkdir()
+        (series / "live").symlink_to(self.folder)
+        paths = {"log_dir": str(self.logs), "backup_series_dir": str(series)}
+        config.write_text(json.dumps(self.broker.config | paths))
+        violation = "silent" if is_due else "alarm"
+        storage = self.broker.storage
+        if storage and bool(losses := storage.run(count_lost_starts(storage.inner))) != is_due:
+            raise ViolationError(f"{violation}: the metric of the alert has {dict(losses)}")
+        for options in ([], ["--config", config]):
+            status, text = run_in_process(run_inspector, "verdict", self.logs, *options)
+            if status not in ({3, 4} if is_due else {0}):
+                raise ViolationError(
+                    f"{violation}: the verdict {options} has {status}: {text:.900}"
+                )
 
     # -- accidents -------------------------------------------------------------------------
 
@@ -252,18 +277,23 @@ class Seed:
             if is_busy:
                 self.do_some(rng.choice([0, 1, 4]))
                 if rng.random() < 0.4:
-                    self.do(rng.choice(["retain", "compact", "pause"]))
+                    self.do(rng.choice(["retain", "compact", "pause", "purge_topic"]))
             if rng.random() < 0.2:
                 self.do("restart")
             # The broker may soon write a damaged file again, so check each state of the copy.
             if self.update() and (copied := copy_of(self.backup)) != checked:
                 self.check_restore()
                 checked = copied
+        if self.has_lost_start:
+            self.check_alarms(is_due=True)
 
     def suffer(self, name, *arguments):
         with suppress(NoFileError):
             accident = accidents.Accident(self.rng, self.logs, self.nights, name, *arguments)
+            had = self.ledger.find_records(self.logs)
             accident.apply(self.make_path("trash"))
+            if name == "lose_first_segments":
+                self.ledger.vanished |= had - self.ledger.find_records(self.logs)
             accident.copied = copy_of(self.backup)
             accident.copied_manifest_ns = (self.backup / MANIFEST).stat().st_mtime_ns
             self.accidents.append(accident)
@@ -294,6 +324,8 @@ class Seed:
             self.go_on("removal of a stray")
         elif is_single and not self.has_worked and self.rng.random() < 0.6 and self.put_back():
             self.go_on("files put back", put_back=self.accidents[0])
+        elif self.has_lost_start and self.rng.random() < 0.5 and self.accept_loss():
+            self.go_on("accepted loss")
         elif is_single and self.repair_from_copy():
             self.go_on("cursus repair")
         else:
@@ -313,6 +345,14 @@ class Seed:
         self.do("start")
         return bool(self.broker.storage) and self.ledger.owed <= self.ledger.find_records(self.logs)
 
+    def accept_loss(self) -> bool:
+        self.broker.stop()
+        status, text = self.run_command("repair", self.logs, "--accept-loss")
+        self.note(f"cursus repair --accept-loss exits with {status}: {text:.300}")
+        if status == 0:
+            self.ledger.deleted |= self.ledger.vanished
+        return status == 0
+
     def repair_from_copy(self) -> bool:
         self.broker.stop()
         status, text = self.run_command("repair", self.logs, "--from", self.folder)
@@ -327,7 +367,7 @@ class Seed:
             self.ledger.deleted |= (
                 self.ledger.owed - self.held - self.ledger.find_records(self.logs)
             )
-        self.accidents, self.guarded = [], set()
+        self.accidents, self.guarded, self.ledger.vanished = [], set(), set()
         if not self.broker.storage:
             self.do("start")
         if put_back:
@@ -351,10 +391,22 @@ class Seed:
         self.counts["repairs: restore and new copy"] += 1
         ledger, self.accidents = self.ledger, []
         ledger.records = {it: at for it, at in ledger.records.items() if it in self.held}
-        ledger.deleted, ledger.positions = set(), {}
+        ledger.deleted, ledger.vanished, ledger.positions = set(), set(), {}
         self.do("start")
         shutil.rmtree(self.folder)
         self.begin_copy()
+
+
+def run_in_process(run, *words):
+    """Run a command in this process, which has the seed's clock. Return status and output."""
+    output, words = io.TextIOWrapper(io.BytesIO(), write_through=True), [*map(str, words)]
+    arguments = patch.object(sys, "argv", ["cursus", *words])
+    with arguments, redirect_stdout(output), redirect_stderr(output):
+        try:
+            status = run(words)
+        except SystemExit as end:
+            status = end.code
+    return status, " ".join(output.buffer.getvalue().decode().split())
 
 
 def read_position(storage, kind, topic, partition, owner) -> int:

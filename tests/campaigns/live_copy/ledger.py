@@ -25,6 +25,8 @@ class Ledger:
     records: dict[bytes, Place] = field(default_factory=dict)
     #: By retention, by compaction, or with their topic.
     deleted: set[bytes] = field(default_factory=set)
+    #: In first segments that an accident has removed. Later retention does not excuse that.
+    vanished: set[bytes] = field(default_factory=set)
     #: The offset of each commit and the version of each snapshot, by kind, topic and owner.
     positions: dict[tuple, int] = field(default_factory=dict)
 
@@ -43,6 +45,7 @@ class Ledger:
 
     def delete_topic(self, topic):
         self.deleted.update(value for value, at in self.records.items() if at.topic == topic)
+        self.vanished = {it for it in self.vanished if self.records[it].topic != topic}
         self.positions = {key: it for key, it in self.positions.items() if key[1] != topic}
 
     def delete_below(self, topic, partition, start):

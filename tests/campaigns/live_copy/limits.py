@@ -4,18 +4,15 @@ A row applies only after an invariant has failed, and only if the seed has done 
 The other rows cost no record and no restore in this campaign, so they need no exception.
 """
 
-from math import inf
-
 from campaigns.incidents import traces
 from campaigns.incidents.exemptions import Exemption
 from campaigns.incidents.scenarios import MANIFEST
-from campaigns.live_copy.broker import HOUR
 from campaigns.live_copy.ledger import LOG, VALUE
 
 
 class Limit(Exemption):
     CHANGED_BEFORE_COPY = "no restore, because a record has changed before it was copied"
-    VANISHED_SEGMENTS = "records are lost, in closed segments that the broker could have removed"
+    VANISHED_SEGMENTS = "records are lost, in closed segments that compaction could have emptied"
     CUT_BEFORE_COMPACTION = "records are lost, at the end of a segment that was then compacted"
     REWRITTEN_BEFORE_LOSS = "a file is put back in vain, because the copy had an earlier form of it"
     OLDER_TOPIC = "records are lost, by an older topic directory beside a changed manifest"
@@ -67,18 +64,9 @@ def _has_vanished(seed, accident, log) -> bool:
     logs = _list_logs(accident, log)
     earlier = [it for it in logs if it < log and it in accident.files]
     has_file = {log, log.replace(".log", ".index")} & accident.files.keys()
-    if has_file or log == logs[-1] or not accident.precedes_start:
+    if has_file or log == logs[-1] or not earlier or not accident.precedes_start:
         return False
-    if earlier:
-        return any(name.startswith(f"{it}.compacted-") for it in earlier for name in accident.files)
-    later = {it: accident.before[it][1] for it in logs if it >= log}
-    for path in seed.logs.glob(f"{log.partition('segment_')[0]}segment_*.log"):
-        later[f"{path.parent.name}/{path.name}"] = path.stat().st_size
-    age, size = seed.clock.now - accident.ages[log], sum(later.values())
-    if log >= max(accident.copied.keys() & logs, default=""):
-        size = inf  # the copy cannot know how far its active segment has grown
-    limits = seed.work.limits[LOG.match(log)["topic"]]
-    return any(0 < hours * HOUR < age or 0 < max_bytes < size for hours, max_bytes in limits)
+    return any(name.startswith(f"{max(earlier)}.compacted-") for name in accident.files)
 
 
 def _was_cut_and_compacted(seed, accident, log) -> bool:

@@ -5,7 +5,6 @@ Each step returns what it did. The topics have the names that the accidents of `
 
 import asyncio
 import shutil
-from collections import defaultdict
 from contextlib import suppress
 from itertools import count
 
@@ -52,7 +51,7 @@ REQUESTS = {
 }
 WEIGHTS = REQUESTS | {
     "add_partition": 0.5,
-    "purge_topic": 1,
+    "purge_topic": 2,
     "restart": 2,
     "change_settings": 2,
     "change_settings_and_back": 1,
@@ -68,9 +67,8 @@ class NoStartError(Exception):
 class Work:
     def __init__(self, rng, broker: Broker, ledger: Ledger):
         self.rng, self.broker, self.ledger, self._numbers = rng, broker, ledger, count()
-        #: The limits (hours, bytes) that each topic has had, and the topics that were compacted.
-        #: The campaign clears both.
-        self.limits, self.compacted = defaultdict(set), set()
+        #: The topics that were compacted. The campaign clears this.
+        self.compacted = set()
         #: The arguments of ``_acknowledge`` for a send that has not returned.
         self._in_flight = None
 
@@ -80,14 +78,6 @@ class Work:
 
     def draw(self, weights=WEIGHTS) -> str:
         return self.rng.choices([*weights], [*weights.values()])[0]
-
-    def note_limits(self):
-        config = self.broker.config
-        for name in TOPICS.keys() & self.storage.topics.keys() - {EVENTS}:
-            if "delete" in (policy := self.storage.topics[name].policy).cleanup_policy:
-                hours = policy.retention_hours or config["log_retention_hours"]
-                size = policy.retention_bytes or config["log_retention_bytes"]
-                self.limits[name].add((hours, size))
 
     def _choose_partition(self, topic=None):
         """Create the topic if it is missing, as an application does."""
@@ -244,7 +234,6 @@ class Work:
         name = self.rng.choice([*TOPIC_SETTINGS])
         change = change or {name: self.rng.choice(TOPIC_SETTINGS[name])}
         self.storage.alter_topic(topic, change)
-        self.note_limits()
         return f"alter {topic} to {change}"
 
     def add_partition(self):
@@ -285,7 +274,6 @@ class Work:
     def start(self):
         if not self.broker.start():
             raise NoStartError(self.broker.refusal)
-        self.note_limits()
         return "start"
 
     def restart(self):
@@ -324,7 +312,6 @@ class Work:
             if code == "undeclared_persisted_topic":
                 self._remove_leftover(folder)
             self.start()
-        self.note_limits()
         for group in list(self.storage.groups):
             if group.partition("-")[0] not in self.storage.topics:
                 self.storage.delete_group(group)

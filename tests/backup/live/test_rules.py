@@ -385,7 +385,7 @@ def test_a_lost_topic_directory_is_remembered(shop, sequel):
         sequel(shop, client)
     shop.require_refusal(f"^orders/.* {GONE}")
     advice = shop.run("cursus backup --log-dir logs --update live", [1])
-    assert '"Restore a deleted topic"' in advice
+    assert "Do not delete the topic" in advice
     assert shop.restore() == shop.sent["orders"]
 
 
@@ -499,7 +499,7 @@ def test_a_torn_start_record_is_left_out_until_the_broker_has_written_it_again(s
     shop.copy.update()
     os.truncate(shop.logs / START, 30)
     output = shop.run("cursus backup --log-dir logs --update live")
-    assert f"check its disk: {START}" in output
+    assert f'check its disk: "{START}"' in output
     assert not (shop.backup / START).exists()
     require_copy_of_the_rest(shop, "orders")
     shop.start()

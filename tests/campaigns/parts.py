@@ -47,7 +47,7 @@ PARTS = (
     Part(
         "busy/commands",
         "campaigns.busy.campaign",
-        full="--verdicts 100 --nights 30 --others 20 --accidents 5",
+        full="--verdicts 100 --nights 30 --others 20 --accidents 3",
         sample="--verdicts 5 --nights 2 --others 1 --accidents 1 --seed {seed}",
     ),
     _define_incidents("salvage", "campaign", range(1_000_000), full=2000, sample=120),

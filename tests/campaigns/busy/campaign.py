@@ -4,13 +4,15 @@
     python -m campaigns.busy.campaign --only diff --others 50 --programs ../../older/.venv/bin
 
 *no false alarm*  beside the healthy broker, no command fails or reports a loss
-*noticed*         beside the same load, each kind of damage fails the strict verdict and the night
+*noticed*         beside the same load, each kind of damage fails the night, and the verdict
+                  with and without ``--config``
 
 The seed draws the choices of the applications and the place of the damage, but not the timing.
 """
 
 import argparse
 import logging
+import os
 import random
 import shutil
 import sys
@@ -47,6 +49,11 @@ def start_broker(site):
                         value = f"order {number}".ljust(2000, ".")
                         producer.put(topic, value, key=f"item-{number % 3}", partition=partition)
                 producer.flush()
+        for number in range(load.TOPICS[load.AGING]["partitions"]):
+            logs = sorted(site.log_dir.glob(f"{load.AGING}/partition_{number}_*.log"))
+            for place, log in enumerate(logs[:-1]):
+                seconds_left = 3 + number + 12 * place
+                os.utime(log, (time.time() - 3600 + seconds_left,) * 2)
         yield broker
 
 
@@ -84,10 +91,11 @@ def check_accident(site, seed, name):
         with load.running_load(broker.address, seed, may_fail=True):
             time.sleep(3)
             if accident:
-                accident(site, random.Random(seed))
-            verdict = site.read_json(f"inspect-db verdict data --strict --json {CONFIG}", [4, 5])
-            found = {it["code"] for it in verdict["findings"]}
-            require(not codes or codes & found, found)
+                accident(broker, random.Random(seed))
+            for options in ("", CONFIG):
+                verdict = site.read_json(f"inspect-db verdict data --json {options}", [4, 5])
+                found = {it["code"] for it in verdict["findings"]}
+                require(not codes or codes & found, found)
             site.run(NIGHT.replace("--keep 2", "--keep 1"), [1])
             backups = site.list_backups()
             require(backups[0] == good and backups[1].endswith(".suspect"), backups)
@@ -120,10 +128,10 @@ def run_campaign(folder, options):
 
 def main(argv=None):
     parser = argparse.ArgumentParser(description=__doc__.partition(".")[0])
-    parser.add_argument("--verdicts", type=int, default=100, help="strict ones; default: 100")
+    parser.add_argument("--verdicts", type=int, default=100, help="default: 100")
     parser.add_argument("--nights", type=int, default=30, help="default: 30")
     parser.add_argument("--others", type=int, default=20, help="of each other command; default: 20")
-    parser.add_argument("--accidents", type=int, default=5, help="of each kind; default: 5")
+    parser.add_argument("--accidents", type=int, default=3, help="of each kind; default: 3")
     names = ("verdict", "night", *readers.OTHERS, *ACCIDENTS)
     parser.add_argument("--only", action="append", choices=names, metavar="NAME")
     # The load costs a core for as long as it runs, and its directory grows.

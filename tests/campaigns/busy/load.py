@@ -18,8 +18,11 @@ SETTINGS = {
     "log_retention_check_interval_ms": 1000,
     "log_compaction_check_interval_ms": 2000,
 }
+#: The first segments of this topic are made so old that they expire under the load.
+AGING = "clicks-4"
 TOPICS = {
-    **{f"clicks-{number}": {"partitions": 12, "retention_bytes": 40_000} for number in range(5)},
+    **{f"clicks-{number}": {"partitions": 12, "retention_bytes": 40_000} for number in range(4)},
+    AGING: {"partitions": 12, "retention_bytes": 80_000, "retention_hours": 1},
     **{f"stock-{number}": {"partitions": 12, "retention_bytes": 40_000} for number in range(3)},
     **{f"prices-{number}": {"partitions": 12, "cleanup_policy": "compact"} for number in range(3)},
     "carts": {"partitions": 6, "event_sourcing": True},
@@ -118,9 +121,19 @@ class Application:
             self.client.delete_topic(topic)
             self.counts["short-lived topics"] += 1
 
+    def change_limits(self):
+        """An operator lowers a limit or purges a topic, and later raises the limit again."""
+        topics = [it for it in TOPICS if it.startswith(("clicks", "stock")) and it != AGING]
+        for _ in self.repeat(1):
+            topic, limit = self.rng.choice(topics), self.rng.choice([1, 20_000])
+            self.client.alter_topic(topic, retention_bytes=limit)
+            self.stop.wait(2)
+            self.client.alter_topic(topic, retention_bytes=self.rng.choice([40_000, 60_000]))
+            self.counts["purges" if limit == 1 else "changed limits"] += 1
+
 
 APPLICATIONS = (
-    *(Application.publish, Application.bill, Application.read),
+    *(Application.publish, Application.bill, Application.read, Application.change_limits),
     *(Application.append_events, Application.run_jobs, *[Application.transfer] * 3),
 )
 

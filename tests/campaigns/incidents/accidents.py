@@ -6,7 +6,7 @@ Each *accident* is a method that changes the files and returns a description of 
 import os
 import random
 
-from campaigns.incidents.history import History
+from campaigns.incidents.history import PLAIN, History
 
 
 class Incident:
@@ -21,9 +21,12 @@ class Incident:
         accidents = [self.lose, self.forbid, self.zero, self.cut, self.restore, self.flip_length]
         chosen = rng.choices(accidents, [3, 1, 3, 3, 3, 1], k=rng.randint(1, 3))
         self.story = [accident() for accident in chosen]
+        if rng.random() < 0.2:
+            self.story.append(self.spoil_start_record())
 
     def file(self, suffix=""):
         names = [name for name, (data, _) in self.files.items() if data and name.endswith(suffix)]
+        names = [name for name in names if not name.endswith(".start")]
         names = [name for name in names if name.startswith(self.focus)] or names
         weights = [10 if "/" not in name else 4 if name.endswith(".log") else 1 for name in names]
         return self.rng.choices(names, weights)[0]
@@ -78,6 +81,15 @@ class Incident:
         data[at] ^= 1 << self.rng.randrange(8)
         self.files[name] = (bytes(data), len(data))
         return f"flipped a bit of {name} at {at}"
+
+    def spoil_start_record(self):
+        """This comes last, so that the seeds in tests keep their other accidents."""
+        name = "{}/partition_{}.start".format(*self.rng.choice(PLAIN))
+        data, _ = self.files.get(name, (b"?", 1))
+        data = data[: self.rng.randrange(len(data))].ljust(self.rng.choice([0, len(data)]), b"\0")
+        if name in self.files:
+            self.files[name] = (data, len(data))
+        return f"spoiled {name}"
 
     def frame(self, data):
         """The position of a frame of a log, or 0 for another file."""

@@ -12,6 +12,7 @@ logs with checksums are damaged, a repair from a fresh copy must restore every b
     1,000,000    two backups with checksums, and bytes that change silently (``witnesses.py``)
     2,000,000    the first and the last kind, in histories whose groups grow between the backups
 
+Without a restart or changed bytes, every fifth seed mixes kinds of retention (``retention.py``).
 To see one incident and its verdict, pass ``--first 17 --count 1 --show``.
 """
 
@@ -30,6 +31,7 @@ from campaigns.incidents import (
     figure_invariants,
     repair_invariants,
     restarts,
+    retention,
     step_invariants,
     time_invariants,
     witness_invariants,
@@ -69,6 +71,8 @@ def scenario_for_seed(seed, only=WEIGHTS, checksums=False):
     days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only), checksums)
     if restarts.is_restarted(seed):
         return restarts.RestartScenario(seed, days)
+    if only is WEIGHTS and retention.has_retention(seed):
+        return retention.RetentionScenario(seed, days)
     return (
         BackupFaultScenario(seed, days) if is_witnessed(seed) else FaultScenario(seed, days, only)
     )
@@ -109,7 +113,7 @@ def _check_keeping(scenario, operator):
         return
     operator.take_all(offers)
     operator.take_all(json.loads(operator.verdict())["way_out"])
-    operator.run("inspect-db verdict logs --config cursus.json --strict")
+    operator.run("inspect-db verdict logs --config cursus.json")
     outcome = resume_application(operator.logs, scenario.ledger)
     kept = {it.entry: it.changed_entry for it in scenario.uncopied}
     due = {it if it in outcome.served else kept.get(it, it) for it in scenario.ledger.records}
@@ -148,6 +152,11 @@ def _check(scenario, operator, counts):
     verdict = operator.ask()
     yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
+    if isinstance(scenario, retention.RetentionScenario):
+        counts["with mixed retention"] += 1
+        counts["with mixed retention: lost heads"] += bool(scenario.lost_head)
+        yield from retention.only_lost_heads_raise_an_alarm(scenario, operator)
+        yield from witness_invariants.no_healthy_directory_is_called_damaged(scenario, verdict)
     if restart := scenario.restart:
         counts.update(restart.count())
         yield from restarts.only_proven_losses_get_a_gap(restart)

@@ -19,9 +19,14 @@ from inspect_db.salvage import salvage_with_report
 
 
 def the_verdict_is_about_the_files(verdict, operator):
-    """Neither a copy nor the machine changes its value, and a script never runs an offer."""
-    if (alone := judge(str(operator.logs)).verdict) != verdict["verdict"]:
-        yield f"the verdict is {verdict['verdict']}, but that of the files is {alone}"
+    """Neither a copy nor the machine changes the startup, and a script never runs an offer."""
+    if (alone := judge(str(operator.logs)).startup_verdict) != verdict["startup_verdict"]:
+        yield f"the verdict is {verdict['startup_verdict']}, but that of the files is {alone}"
+    if verdict["data_may_be_missing"] and verdict["verdict"] not in {
+        "starts_with_damage",
+        "refuses",
+    }:
+        yield f"data may be missing, but the verdict is {verdict['verdict']}"
     commands = {step["command"] for step in verdict["way_out"]} - {None}
     if commands & {offer["command"] for offer in verdict["offers"]}:
         yield "the way out has the command of an offer"
@@ -68,7 +73,8 @@ def _records(scenario):
     healthy = scenario.accidents[0].names[0] == "healthy"
     removed = (scenario.ledger if healthy else scenario.days.stops[-1].ledger).removed
     changed = {change.entry for change in scenario.uncopied}  # no copy has their right bytes
-    return {entry for copy in scenario.copies for entry in copy.ledger.records} - removed - changed
+    copied = {entry for copy in scenario.copies for entry in copy.ledger.records}
+    return copied - removed - scenario.purged_later - changed
 
 
 def read_held_back_events(scenario, operator):

@@ -91,7 +91,6 @@ class InAdvice(Exemption):
 class InBank(Exemption):
     ENDS_EARLY = "after reused offsets, the seed ends without its second incident"
     REUSED_TOPIC = "aggregates, table or worker are wrong, after reused offsets in their own topic"
-    LOST_HEAD = "lost records need no entry, because retention could have removed them"
     NO_HOLE = "a transaction needs no entry, because its loss has left no hole and no other sign"
     HIDDEN_BUT_COMPLETE = "a recovery is called complete after a loss without a trace"
     UNPROVEN_LIFE = "a commit in the journal need not be named, because nothing proves its life"

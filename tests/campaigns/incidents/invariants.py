@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from campaigns.incidents.exemptions import InSalvage
 from campaigns.incidents.history import PARTITIONS
-from campaigns.incidents.stores import is_checked
+from campaigns.incidents.stores import is_checked, read_recorded_start
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.partition.fetch import fetch
 from cursus.formats.record import decode
@@ -106,21 +106,22 @@ def visible_losses_are_reported(incident, healthy, saved, complete):
             assert not (declared and all(complete.values())), f"{where} is not mentioned"
     for entry, offset in healthy.items():
         if entry not in saved and (*entry[:2], offset) not in offsets and complete.get(entry[:2]):
-            is_hidden = not _shown(files, *entry[:2], offset)
+            is_hidden = not _shown(incident, *entry[:2], offset)
             assert InSalvage.INVISIBLE_LOSS.applies(is_hidden), (
                 f"lost in silence: {entry[:2]} {offset}"
             )
 
 
-def _shown(files, topic, partition, offset):
-    """Do the file names and the high watermark prove that the offset should have a record?"""
-    stem = f"{topic}/partition_{partition}"
+def _shown(incident, topic, partition, offset):
+    """Do the file names and the checkpoints prove that the offset should have a record?"""
+    files, stem = incident.files, f"{topic}/partition_{partition}"
     named = (re.fullmatch(rf"{stem}_segment_(\d+)\..*", name) for name in files)
     bases = {int(match[1]) for match in named if match and not re.search("compacted|crc", match[0])}
     if not any(name.startswith(stem) and name.endswith(".log") for name in files):
         return True
     if offset < min(bases):
-        return topic in {"prices", "carts"}  # in other topics, retention looks the same
+        # Retention never applies to two of the topics, so they need no start record.
+        return topic in {"prices", "carts"} or read_recorded_start(files, stem) is not None
     log = f"{stem}_segment_{max(base for base in bases if base <= offset):020}.log"
     if log not in files:
         return True

@@ -61,11 +61,6 @@ class Operator:
         #: What `recover` and `replace` have printed, if the recovery steps include them.
         self.recovered, self.plan_of_replace = None, ""
         self.set_times = partial(scenario.days.set_times, now=int(time.time()))
-        put(scenario.files, self.logs)
-        self.set_times(scenario.files, self.logs)
-        # Beside an older directory, the copy is the other disk, which can go into service as it is.
-        disk = bool(scenario.older.records) or not has_archives
-        self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(scenario.named)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
@@ -73,17 +68,47 @@ class Operator:
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
         if not getattr(scenario.days, "checksums", True):
             settings["log_record_checksums"] = False
+        #: Does the configuration name the backups, so that no command needs to?
+        self.finds_backups = bool(getattr(scenario, "configured", None)) and has_archives
+        if self.finds_backups:
+            settings["backup_series_dir"] = str(work / "copies")
         self.settings = settings
         # To a broker, a disk is full when its reserve is all that is left.
         self.configure(storage_min_free_bytes=scenario.full << 60)
-        if scenario.forbidden:
-            self._forbid(self.logs / scenario.forbidden)
         self.environment = os.environ | {
             "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
             "WARM_BROKERS": "1",
             "SERVICE_CONFIG": str(work / "cursus.json"),
             "CURSUS_BROKER": f"127.0.0.1:{self.ports['broker']}",
         }
+        # Beside an older directory, the copy is the other disk, which can go into service as it is.
+        disk = bool(scenario.older.records) or not has_archives
+        if self.finds_backups:
+            self.backups = self._run_backups(scenario.configured, scenario.named)
+        else:
+            self.backups = [
+                self._backup(at, it.files, disk) for at, it in enumerate(scenario.named)
+            ]
+        put(scenario.files, self.logs)
+        self.set_times(scenario.files, self.logs)
+        if scenario.forbidden:
+            self._forbid(self.logs / scenario.forbidden)
+
+    def _run_backups(self, option, stops):
+        """Make a series or a live copy of healthy stops. Both lists begin with the newest."""
+        (copies := self.work / "copies").mkdir()
+        for stop in reversed(stops):
+            put(stop.files, self.logs)
+            if option == "--series":
+                self.run("cursus backup --log-dir logs --series copies")
+            else:
+                update = "cursus backup --log-dir logs --update copies/live"
+                (copies / "live").mkdir(exist_ok=True)
+                self.take_all({"command": it} for it in ("systemctl start cursus", update))
+            shutil.rmtree(self.logs)
+        if option == "--update":
+            return [copies / "live/current/backup"]
+        return sorted(copies.glob("2*"), reverse=True)
 
     def configure(self, **changes):
         (self.work / "cursus.json").write_text(json.dumps(self.settings | changes))
@@ -128,7 +153,7 @@ class Operator:
     def evidence(self):
         """The arguments that name the directory, the configuration and the backups."""
         copies = "".join(f" --fill-from '{path.name}'" for path in self.backups)
-        return f"logs --config cursus.json{copies}"
+        return "logs --config cursus.json" + ("" if self.finds_backups else copies)
 
     def recovery(self, command, screen) -> Recovery:
         """The result of a command that has recovered a directory, and printed ``screen``."""
@@ -155,8 +180,11 @@ class Operator:
         return verdict
 
     def is_ready(self):
-        """Does the directory pass as a backup?"""
-        return self.run("cursus-storage backup validate --log-dir logs >/dev/null && echo yes; :")
+        """Does the directory pass as a backup, apart from having no checksum list?"""
+        said = self.run(
+            "cursus-storage backup validate --log-dir logs 2>&1 >/dev/null && echo yes; :"
+        )
+        return "yes" in said.splitlines() or "has no such list" in said
 
     def follow(self, steps) -> dict[bool, Path]:
         """Run the commands. Return the directory with the owner's step (True) and without it."""

@@ -196,7 +196,7 @@ def only_proven_losses_get_a_gap(restart):
 def the_strict_verdict_shows_the_loss(restart, operator):
     """It needs no backup for that."""
     if restart.proven:
-        command = "inspect-db verdict logs --config cursus.json --strict --json; echo $?"
+        command = "inspect-db verdict logs --config cursus.json --json; echo $?"
         text, _, status = operator.run(command).rstrip().rpartition("\n")
         codes = {"segment_offsets_gap", "segment_ends_early"}
         paths = (it["path"] for it in json.loads(text)["findings"] if it["code"] in codes)

@@ -166,6 +166,10 @@ class FaultScenario:
     passed_in_gaps = frozenset()
     #: The topic that the operator remembers having deleted after the last backup.
     deleted = None
+    #: The option of ``cursus backup`` that has made the copies, if the configuration names them.
+    configured = None
+    #: The records that retention has removed after the accident.
+    purged_later = frozenset()
 
     def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")
@@ -326,6 +330,7 @@ class FaultScenario:
         first = self.rng.randrange(len(self.days.moments) - span)
         moments = self.days.moments[first : first + span]
         busy = sorted(name for name in moments[0].files if not name.startswith(OFFICE))
+        busy = [name for name in busy if not name.endswith(".start")]  # nothing expires by day
         names = self.rng.sample(busy, len(busy))
         folders = sorted({name.partition("/")[0] for name in names})
         self.rng.shuffle(folders)
@@ -577,14 +582,15 @@ class FaultScenario:
         return InjectedFault(story, ("crash", "damaged_bytes"), lambda _: len(self.accidents) < 2)
 
     def delete_oldest(self):
-        """Somebody frees space. Without a copy, that looks like retention."""
+        """Somebody frees space."""
         self.have_a_copy()
         logs = sorted(self.logs("rides", "payments", "offers", least=0))
         pairs = ((it.partition("_segment")[0], it, after) for it, after in pairwise(logs))
         closed = {part: it for part, it, after in reversed([*pairs]) if after.startswith(part)}
         log = self.pick(closed.values())
         self.drop(log.removesuffix("log"))
-        return InjectedFault(f"deleted {log} to free space", ("missing",), lambda _: False)
+        story = f"deleted {log} to free space"
+        return InjectedFault(story, ("missing",), lambda seen: seen.misses_segment(log))
 
     def zero_events(self):
         return self.zero(self.pick(self.logs("trips")))

@@ -1,9 +1,12 @@
 """Stores with and without record checksums. Those of upstream and of old releases have none.
 
-This module reads checksum files by docs/spec/segments.md, section 24, without the product's code.
+This module reads checksum files and start records by docs/spec/segments.md, without the product's
+code.
 """
 
+import json
 import random
+import re
 import struct
 
 _FACTOR = 0x9E3779B97F4A7C15
@@ -16,6 +19,14 @@ def draw_checksums(seed: int) -> bool:
 
 def without_checksums(files):
     return {name: file for name, file in files.items() if not name.endswith(".crc")}
+
+
+def read_recorded_start(files, stem: str) -> int | None:
+    """Return the offset at which a log should begin, unless its record is lost, cut or zeroed."""
+    data = files.get(f"{stem}.start", [b""])[0]
+    if not (match := re.fullmatch(rb"([^\0\n]+)\n[0-9a-f]{8}\n", data)):
+        return None
+    return max((it["end"] for it in json.loads(match[1]).get("removals", ())), default=0)
 
 
 def is_checked(files, log: str, offset: int) -> bool:

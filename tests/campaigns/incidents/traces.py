@@ -159,7 +159,7 @@ class Traces:
         return behind or any(map(self.shows_loss, TOPICS))
 
     def misses_segment(self, log):
-        """Retention removes the first segment and its index, so that loss does not show."""
+        """Only the start record shows the loss of a first segment with its index."""
         stem, _, base = log.removesuffix(".log").partition("_segment_")
         topic, _, partition = stem.partition("/partition_")
         others = [name for name in self.files if name.startswith(f"{stem}_segment_")]
@@ -169,4 +169,4 @@ class Traces:
         if len(earlier) == len(others):
             hwm = int(self.files.get(f"{stem}.hwm") or 0)
             return hwm > int(base) or self.shows_loss(topic, int(partition))
-        return bool(earlier) or topic in {"trips", OFFSETS}
+        return bool(earlier) or topic in {"trips", OFFSETS} or f"{stem}.start" in self.files

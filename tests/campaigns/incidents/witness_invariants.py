@@ -145,7 +145,7 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
     # A checksum proves that the directory is right, so only the backup is in doubt.
     proven = {at for at, it in due.items() if it.is_checked and witnesses.own[at] == it.good}
     if listed.keys() - proven or verdict["lost_keys"]:
-        operator.run(f"inspect-db verdict {operator.evidence} --strict", (4, 5))
+        operator.run(f"inspect-db verdict {operator.evidence}", (4, 5))
 
 
 def each_lost_key_is_reported(scenario, verdict):

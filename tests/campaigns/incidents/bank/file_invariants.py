@@ -59,8 +59,8 @@ def each_record_is_in_the_right_list(truth, delivered, commit, line):
     entries = set(commit.entries)
     undecided = (entries - delivered) & truth.intact.offsets.keys()
     lost = entries - delivered - undecided
-    # The journal may also have what an earlier incident has cost, or what looks expired.
-    due = lost.intersection(truth.before.records) - truth.untraceable
+    # The journal may also have what an earlier incident has cost.
+    due = lost.intersection(truth.before.records)
     copies = {entry for entry in due if truth.has_copies(commit, entry[:2])}
     if copies and truth.may_be_abandoned(commit):
         copies.difference_update(map(_to_entry, line["doubtful_records"]))

@@ -20,20 +20,6 @@ def read_logs(root: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in (*paths, *root.glob(JOURNAL))}
 
 
-def find_lost_heads(before: dict[Path, bytes]) -> set[Entry]:
-    """Return the records of the oldest segments that are gone with their indexes.
-
-    Retention by size leaves the same files, and its limit need not be stored in the directory.
-    """
-    heads = {}
-    for path in before.keys() - filter(Path.exists, before):
-        partition, _, _ = path.name.partition("segment_")
-        left = [it.stem for it in path.parent.glob(f"{partition}segment_*")]
-        if left and path.stem < min(left):
-            heads[path] = before[path]
-    return set(IntactFrames(heads, heads).offsets)
-
-
 def find_lost_after_compacted(before: dict[Path, bytes]) -> set[Entry]:
     """Return the records of closed segments that followed a compacted one, and have left no file.
 

@@ -109,7 +109,7 @@ def no_bound_is_below_the_journal(truth, delivered, impact):
     """The verdict allows at least as many lost records as the journal proves."""
     proven = Counter()
     for commit, partition in find_losses_in_journal(truth, delivered):
-        lost = set(commit.entries).difference(delivered) - truth.untraceable
+        lost = set(commit.entries).difference(delivered)
         proven[partition] += sum(entry[:2] == partition for entry in lost)
     for (topic, number), count in proven.items():
         scopes = {(topic, number), (topic, None), (None, None)}
@@ -127,7 +127,7 @@ def a_complete_result_has_every_record(truth, delivered, report):
             for entry in commit.entries
             if entry[:2] == partition
         }
-        hidden = (truth.untraceable | truth.without_hole) - shown
+        hidden = truth.without_hole - shown
         lost = set(truth.before.records).difference(delivered)
         table = truth.before.select("limits")
         latest = {entry.key: entry for entry in table}
@@ -143,15 +143,6 @@ def a_loss_in_the_journal_fails_the_strict_verdict(truth, run_strict_verdict):
     losses = find_losses_in_journal(replace(truth, in_backup=set()), truth.intact.offsets)
     if (names := sorted({commit.name for commit, _ in losses})) and not run_strict_verdict()[0]:
         yield f"the strict verdict passes, although the journal has lost records of {names}"
-
-
-def untraceable_losses_are_admitted(truth, delivered, findings):
-    """A finding names each topic in which a transaction has lost records without a trace."""
-    lost = truth.untraceable.difference(delivered)
-    topics = {it.topic for commit in truth.ledger.commits for it in commit.entries if it in lost}
-    text = "".join(it["message"] for it in findings if it["code"] == "early_transactions_unchecked")
-    if silent := sorted(topic for topic in topics if topic not in text):
-        yield f"no finding says that early transactions of {silent} may be incomplete"
 
 
 def each_entry_is_true(truth, delivered, listed):
@@ -178,9 +169,7 @@ def each_entry_is_true(truth, delivered, listed):
 def copies_in_the_journal_are_saved(truth, delivered, saved_text):
     for commit, partition in truth.find_losses(delivered):
         lost = [it for it in commit.entries if it[:2] == partition and it not in delivered]
-        unsaved = [
-            entry for entry in set(lost) - truth.untraceable if entry.value not in saved_text
-        ]
+        unsaved = [entry for entry in lost if entry.value not in saved_text]
         if unsaved and truth.must_save_copies(commit, partition):
             yield f"no step saves the journal's copies of {commit.name}: {label(unsaved)}"
 
@@ -264,7 +253,7 @@ def count_records_from_journal(truth, delivered, in_backups) -> int:
 
 def count_unproven_copies(truth) -> int:
     """Count the commits in the journal that have lost records, and need not be named for that."""
-    lost = set(truth.before.records) - truth.intact.offsets.keys() - truth.untraceable
+    lost = set(truth.before.records) - truth.intact.offsets.keys()
     return sum(
         any(not truth.has_copies(commit, entry[:2]) for entry in lost.intersection(commit.entries))
         for commit in filter(truth.is_in_journal, truth.ledger.commits)
@@ -278,12 +267,8 @@ def count_transactions(truth, delivered, listed) -> Counter:
     current = list(filter(truth.is_current, incomplete))
     names = {name_of(row) for row in listed if row["certainty"] != "unknown"}
     certain = {name_of(row) for row in listed if row["certainty"] == "certain"}
-    untraceable = truth.untraceable.difference(delivered)
     return Counter(
         {
-            "lost as if by retention, only covered by a finding": sum(
-                not untraceable.isdisjoint(commit.entries) for commit in truth.ledger.commits
-            ),
             "absent": len(hit - incomplete),
             "really incomplete": len(current),
             "really incomplete, only covered by unknown": sum(

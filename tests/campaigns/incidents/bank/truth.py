@@ -18,19 +18,11 @@ class Truth:
     intact: IntactFrames
     #: The records in the backup, if it is passed and belongs to the present history.
     in_backup: set[Entry]
-    #: The lost records that retention could have removed.
-    lost_heads: set[Entry]
     #: The lost records that have left no hole, because their offsets were reused or because an
     #: older directory of their topic was put back.
     without_hole: set[Entry]
     #: The lost records of a segment that compaction could have emptied and removed.
     like_emptied: set[Entry]
-
-    @property
-    def untraceable(self) -> set[Entry]:
-        """Only a backup that has some of a lost head shows that it has not expired."""
-        shown = {entry[:2] for entry in self.lost_heads & self.in_backup}
-        return {entry for entry in self.lost_heads if entry[:2] not in shown}
 
     def is_current(self, commit: Commit) -> bool:
         """A recovery removes the IDs and markers, so no file shows an earlier commit."""
@@ -46,9 +38,7 @@ class Truth:
 
         A loss without a hole counts only if the files show it.
         """
-        lost = InBank.LOST_HEAD.subtract(
-            set(self.before.records) - set(delivered), self.untraceable
-        )
+        lost = set(self.before.records) - set(delivered)
         for commit in self.ledger.commits:
             for partition in sorted({it[:2] for it in lost.intersection(commit.entries)}):
                 is_shown = self._has_hole(commit, partition) or self.shows_loss(commit, partition)

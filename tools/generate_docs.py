@@ -237,21 +237,22 @@ ALERT_DETAILS = """\
 ### Alerts about missing and unread data
 
 `CursusDataMissing` fires for each topic in which the startup check found a loss, or a possible
-loss. It ends when the broker stops, and returns if the broker finds the loss again at startup. The
+loss. It also fires when the first segment of a log vanishes while the broker runs. It ends when the
+broker stops, and returns if the broker finds the loss again at startup. The
 [runbook](runbook.md) has the recovery steps.
 
 **The end of `CursusDataMissing` does not mean that the data is back.** At startup, the broker can
 change the files that showed the loss, for example by creating a missing transaction journal. So
-save the warning that it logs then. A gap in a log is reported at every startup, until a recovery or
-retention removes the gap. Retention never does so in an event topic, or in one that is only
-compacted. If you accept the loss, silence the alert for that topic.
+save the warning that it logs then. A gap in a log is reported at every startup. When retention
+passes the gap, the partition's start record keeps it, and the alert stays until a recovery or
+`cursus repair --accept-loss`. If you keep a gap in the middle of a log, silence the alert for that
+topic.
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
 [zeros that look like damage](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots.
-Neither does a loss that leaves the same
-files as a crash or as retention: records above the last high-watermark checkpoint, or the oldest
-segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
-with `--fill-from`.
+Neither does a loss that no file shows: records above the last high-watermark checkpoint, or the
+oldest segments together with their indexes and the start record. To find such a loss, pass a backup
+to `inspect-db verdict` with `--fill-from`.
 
 `CursusRecordChanged` fires when the broker finds a corrupt record, which does not match its
 checksum, whether at startup, in a read or in a compaction.

@@ -67,7 +67,7 @@ def measure(directory: str, records: int, settings: dict[str, bool]) -> dict[str
         figures["start_mib"] = _read_peak_mib(_find_broker())
         broker.stop()
     before = os.times()
-    command = [str(Path(sys.executable).with_name("inspect-db")), "verdict", directory, "--strict"]
+    command = [str(Path(sys.executable).with_name("inspect-db")), "verdict", directory]
     subprocess.run(command, check=True, capture_output=True)
     figures["verdict"] = sum(os.times()[2:4]) - sum(before[2:4])
     return figures

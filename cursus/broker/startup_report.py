@@ -70,7 +70,7 @@ CHANGES: Final[Mapping[str, str]] = {
 def find_losses(plan: Plan) -> list[Finding]:
     """Return the findings that mean, or can mean, that a broker starts without some of its data.
 
-    These are the findings for which a strict verdict fails, except those that a crash leaves too.
+    These are the findings for which the verdict fails, except those that a crash leaves too.
     An alert after every power cut would teach the operator to ignore it.
     """
     certain = [item for item in select_faults(plan.findings) if item.effect == "data_missing"]

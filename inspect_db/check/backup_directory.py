@@ -34,7 +34,10 @@ def is_backup(path: str, settings: Mapping[str, Any]) -> bool:
 def is_configured(path: str, settings: Mapping[str, Any]) -> bool:
     """Do the settings name this path as the broker's log directory?"""
     log_dir = settings.get("log_dir")
-    return log_dir is not None and os.path.realpath(log_dir) == os.path.realpath(path)
+    try:  # a second mount gives a directory another name
+        return log_dir is not None and os.path.samefile(log_dir, path)
+    except OSError:
+        return os.path.realpath(settings["log_dir"]) == os.path.realpath(path)
 
 
 def _is_sealed(path: str) -> bool:

@@ -334,9 +334,8 @@ def build_accept_loss_step(
     context: CommandContext, topics: Sequence[str], *, is_running: bool
 ) -> PlannedStep:
     """Return the step that ends the alarm about records that logs have lost at their start."""
-    saving = "First save what a backup still has, because `--keep` may then delete that backup"
-    if not context.fill_from:
-        saving += ": `inspect-db salvage BACKUP --topic TOPIC -o DIR`"
+    how = "an optional step" if context.fill_from else "`inspect-db salvage BACKUP -o DIR`"
+    saving = f"If a backup has the records, first save them with {how}, because backups expire"
     when = "stop the broker, run this command, and start it" if is_running else "run this command"
     return PlannedStep(
         "decide",

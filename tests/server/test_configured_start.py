@@ -106,7 +106,7 @@ def test_the_verdict_and_a_real_start_agree(tmp_path, seed, record_property):
             start_broker(log_dir, file)
         assert str(broker.value) in str(inspector.value)
     else:
-        predicted = run_verdict(log_dir, "--config", file)["verdict"]
+        predicted = run_verdict(log_dir, "--config", file)["startup_verdict"]
         record_property("verdict", predicted)
         assert start_broker(log_dir, file) == predicted
 

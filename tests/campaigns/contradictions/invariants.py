@@ -58,7 +58,7 @@ def _examine(before: Files) -> tuple[str, list[Violation]]:
     started = adapter.start(
         before, lambda storage: unsent.extend(find_rejected_retries(before, storage))
     )
-    found = str(started.verdict["verdict"])
+    found = str(started.verdict["startup_verdict"])
     possible = found.startswith("starts")
     if possible != started.ready:
         text = f"{found}, and the start ended in {started.failure or 'open storage'}"
@@ -98,7 +98,7 @@ def find_unfinished_commits(before: Files, after: Files) -> list[str]:
 
 def unsettled(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:
     found = []
-    one, other = first["verdict"], second["verdict"]
+    one, other = first["startup_verdict"], second["startup_verdict"]
     if any(item["kind"] == "skip_lost_offsets" for item in first["actions"]):
         one = "starts_with_damage"  # the announced gap keeps the loss visible
     if VERDICTS.index(other) > VERDICTS.index(one):

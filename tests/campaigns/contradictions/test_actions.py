@@ -51,7 +51,7 @@ def test_what_a_case_expects_after_a_start(name: str, tmp_path: Path) -> None:
         found["publish"] = [_published(storage, item) for item in expected.get("publish", ())]
 
     assert adapter.start_on_disk(log_dir, case["as_of"]).ready
-    found["verdict"] = adapter.command(log_dir, case["as_of"])[1]["verdict"]
+    found["verdict"] = adapter.command(log_dir, case["as_of"])[1]["startup_verdict"]
     assert adapter.start_on_disk(log_dir, case["as_of"], look).ready
     assert {key: value for key, value in found.items() if key in expected} == expected
 

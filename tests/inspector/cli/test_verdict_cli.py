@@ -93,22 +93,24 @@ def test_a_directory_where_another_thing_belongs_is_told(storage: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "verdict"),
+    ("name", "at_startup", "verdict"),
     [
-        ("index-larger-than-log", "starts_clean"),
-        ("zero-tail-of-three-bytes", "starts_with_repairs"),
-        ("merge-leftover-overlap", "starts_with_damage"),
-        ("zeroed-batch-mid-segment", "refuses"),
+        ("index-larger-than-log", "starts_clean", "starts_with_damage"),
+        ("zero-tail-of-three-bytes", "starts_with_repairs", "starts_with_repairs"),
+        ("merge-leftover-overlap", "starts_with_damage", "starts_with_damage"),
+        ("zeroed-batch-mid-segment", "refuses", "refuses"),
     ],
 )
-def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Path) -> None:
+def test_the_json_has_the_documented_shape(
+    name: str, at_startup: str, verdict: str, tmp_path: Path
+) -> None:
     log_dir = create_log_dir(name, tmp_path / "a")
     result = inspect("verdict", "--json", *AS_OF, log_dir)
     assert result.stderr == ""
     document = json.loads(result.stdout)
     assert list(document) == [
-        "log_dir", "as_of", "verdict", "in_use", "release", "checked_records", "unchecked_records",
-        "steps", "actions", "findings",
+        "log_dir", "as_of", "verdict", "startup_verdict", "in_use", "release", "checked_records",
+        "unchecked_records", "steps", "actions", "findings",
         "comparisons", "differences", "divergences", "lost_keys",
         "snapshot_comparisons", "snapshot_differences",
         "incidents", "impact", "way_out", "incomplete_transactions", "way_out_with_offsets",
@@ -116,7 +118,7 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     ]  # fmt: skip
     assert document["log_dir"] == str(log_dir)
     assert document["as_of"] == "2026-09-15T12:00:00Z"
-    assert document["verdict"] == verdict
+    assert (document["startup_verdict"], document["verdict"]) == (at_startup, verdict)
     assert document["in_use"] in {True, False, None}
     assert result.returncode == EXIT_CODES[verdict]
     steps = document["steps"]

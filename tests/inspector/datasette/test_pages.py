@@ -152,6 +152,8 @@ def the_first_page_says_what_the_case_expects(name: str) -> None:
     word = {"starts": "starts_clean"}.get(broker["effect"], broker["effect"])
     if word == "undetermined" and os.geteuid() == 0:
         return  # this account may read everything
+    if case(name)["inspector"]["facts"].get("headline") == "STARTS, BUT DATA MAY BE MISSING":
+        word = "starts_with_damage"
     assert document["build"]["verdict"] == word
     if broker["effect"] == "refuses":
         code = document["first_cause"]["code"]
@@ -173,6 +175,8 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     assessed = {key: response.json()[key] for key in keys}
     if assessed["impact"]:
         assessed["data_may_be_missing"] = True
+        if plan.verdict.startswith("starts"):
+            assessed["verdict"] = "starts_with_damage"
     assert response.text == json.dumps(verdict.verdict_json(plan) | assessed, indent=2) + "\n"
     document = browser.json(f"{home(name)}/overview.json")
     assert document["findings_total"] == len(plan.findings)

@@ -29,7 +29,7 @@ STATUSES = {
     "fifo-as-journal": "refuses",
     "journal-gone": "starts_with_damage",
     "empty-manifest": "refuses",
-    "index-larger-than-log": "unconfirmed",
+    "index-larger-than-log": "starts_with_damage",
     "written-by-244212b": "starts_clean",
 }
 
@@ -60,7 +60,7 @@ def test_one_worker_and_two_say_what_verdict_says(status_by_source, capsys):
     code, lines = run_fleet(capsys, "verdict", *status_by_source, "--jobs", 1)
     assert (code, lines) == run_fleet(capsys, "verdict", *reversed(status_by_source), "--jobs", 2)
     assert (code, {it["source"]: it["status"] for it in lines}) == (1, status_by_source)
-    order = ["unreadable", "refuses", "starts_with_damage", "unconfirmed", "starts_clean"]
+    order = ["unreadable", "refuses", "starts_with_damage", "starts_clean"]
     assert [it["status"] for it in lines] == sorted(status_by_source.values(), key=order.index)
     for line in lines:
         _, out, _ = run_inspector(capsys, "verdict", line["source"], "--json", "--as-of", MOMENT)

@@ -45,13 +45,14 @@ def test_a_group_beyond_the_gap_still_needs_a_recovery(logs):
 
 
 @pytest.mark.parametrize(
-    ("has_checkpoint", "sentence"), [(True, "follow a gap"), (False, "unfinished record")]
+    ("has_checkpoint", "status", "sentence"),
+    [(True, 4, "follow a gap"), (False, 3, "unfinished record")],
 )
-def test_the_first_line_announces_the_gap(logs, capsys, has_checkpoint, sentence):
+def test_the_first_line_announces_the_gap(logs, capsys, has_checkpoint, status, sentence):
     commit_and_cut(logs, 13)
     if not has_checkpoint:
         (logs / "rides/partition_0.hwm").unlink()
-    assert run(["verdict", str(logs)]) == 3
+    assert run(["verdict", str(logs)]) == status
     assert sentence in capsys.readouterr().out.partition("\n")[0]
 
 

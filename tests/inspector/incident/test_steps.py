@@ -198,7 +198,7 @@ def test_the_decision_on_a_gap_says_if_it_stays_for_ever(logs, settings, is_perm
     segment.write_bytes(segment.read_bytes()[:-3])
     text = join_steps(logs)
     assert ('Retention never removes it from "t"' in text) == is_permanent
-    assert ("Until retention removes it" in text) != is_permanent
+    assert ("Until retention passes it" in text) != is_permanent
 
 
 @pytest.mark.slow

@@ -134,7 +134,7 @@ def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
 def test_only_a_strict_verdict_fails(logs, monday, capsys):
     position = flip(logs, 60)
     words = ["verdict", str(logs), "--fill-from", str(monday)]
-    assert (run(words), run([*words, "--strict"])) == (0, 4)
+    assert (run([*words, "--no-strict"]), run(words)) == (0, 4)
     assert f"at byte {position} of {LONG}" in " ".join(capsys.readouterr().out.split())
 
 

@@ -4,6 +4,7 @@ The backup also syncs every file, which ``cp`` does not. A client publishes one 
 other, once beside a cut and once for the same time without one.
 
 ``night`` compares one run of a series with the three commands that make the same checks.
+``series`` measures the verdict with the configured backups, whose number must not matter.
 """
 
 import os
@@ -30,7 +31,7 @@ _BY_HAND: Final = 'cp -a "$1" "$2"; find "$2" -type f -exec sha256sum {} + > /de
 _NIGHT: Final = "cursus backup --log-dir logs --series series --keep 1"
 _STEPS_OF_A_NIGHT: Final = """
 cursus backup --log-dir logs -o copy
-inspect-db verdict logs --strict --fill-from series/2*Z
+inspect-db verdict logs --fill-from series/2*Z
 cursus-storage backup validate --log-dir copy
 rm -rf copy
 """
@@ -50,7 +51,16 @@ def benchmarks() -> list[Benchmark]:
         Goal("cut_delay_ms", at_most=100),
     )
     night_goals = (Goal("cpu_times_steps", at_most=1.1), Goal("tenth_cpu_times_steps", at_most=1.1))
-    return [Benchmark("backup", backup, goals), Benchmark("night", night, night_goals)]
+    series_goals = (
+        Goal("good_times_one", at_most=1.15),
+        Goal("suspect_times_one", at_most=1.15),
+        Goal("damaged_times_one", at_most=1.5),  # a trial repair shows that the others are needless
+    )
+    return [
+        Benchmark("backup", backup, goals),
+        Benchmark("night", night, night_goals),
+        Benchmark("series", series, series_goals),
+    ]
 
 
 def backup(scale: Scale) -> Figures:
@@ -93,6 +103,52 @@ def night(scale: Scale) -> Figures:
         figures[f"{prefix}cpu_s"] = statistics.median(ours for ours, _ in runs)
         figures[f"{prefix}cpu_times_steps"] = statistics.median(it[0] / it[1] for it in runs)
     return figures
+
+
+def series(scale: Scale) -> Figures:
+    """Measure the CPU time of a verdict on a million records with 0, 1 and 14 backups."""
+    grades = {"none": [], "one": [""], "good": [""] * 14, "suspect": ["", *[".suspect"] * 13]}
+    with scale.place() as place:
+        aged_data.KINDS["records"](place / "logs", 1000 if scale.quick else 1_000_000)
+        _measure_cpu_seconds(place, "cursus backup --log-dir logs -o intact")
+        grades["damaged"] = grades["suspect"]
+        for name, suffixes in grades.items():
+            (place / name).mkdir()
+            (place / f"{name}.yaml").write_text(f"log_dir: logs\nbackup_series_dir: {name}\n")
+            if name == "damaged":
+                intact = _measure_verdicts(place, ["none", "one", "good", "suspect"], scale.runs)
+                _corrupt_a_record(place / "logs")
+                _measure_cpu_seconds(place, "cursus backup --log-dir logs -o corrupt")
+            for day, suffix in enumerate(suffixes, 10):
+                source = "corrupt" if suffix and name == "damaged" else "intact"
+                member = place / name / f"2020-01-{day}T030000Z{suffix}"
+                shutil.copytree(place / source, member, copy_function=os.link)
+        damaged = _measure_verdicts(place, ["one", "damaged"], scale.runs, status=4)
+    return {
+        **{f"{name}_cpu_s": spent for name, spent in intact.items()},
+        "damaged_one_cpu_s": damaged["one"],
+        "damaged_cpu_s": damaged["damaged"],
+        "one_times_none": intact["one"] / intact["none"],
+        "good_times_one": intact["good"] / intact["one"],
+        "suspect_times_one": intact["suspect"] / intact["one"],
+        "damaged_times_one": damaged["damaged"] / damaged["one"],
+    }
+
+
+def _measure_verdicts(
+    place: Path, names: list[str], runs: int, status: int = 0
+) -> dict[str, float]:
+    script = f"inspect-db verdict logs --config {{}}.yaml 2>&1 || [ $? = {status} ]"
+    rounds = [[_measure_cpu_seconds(place, script.format(it)) for it in names] for _ in range(runs)]
+    return dict(zip(names, map(statistics.median, zip(*rounds, strict=True)), strict=True))
+
+
+def _corrupt_a_record(log_dir: Path) -> None:
+    """Change a byte in the value of the last record of the largest log."""
+    path = max(log_dir.glob("*/*.log"), key=lambda it: it.stat().st_size)
+    data = bytearray(path.read_bytes())
+    data[-100] ^= 1
+    path.write_bytes(data)
 
 
 def _measure_cpu_seconds(place: Path, script: str) -> float:

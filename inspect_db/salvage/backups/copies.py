@@ -1,18 +1,17 @@
 """Open the backups from which a salvage or a verdict can take what a log directory has lost.
 
-Most are passed with ``--fill-from``. Two kinds lie inside the log directory itself: files that a
+Most are configured or passed. Two kinds lie inside the log directory itself: files that a
 log rotation tool has renamed or a broker has rescued, and a topic directory that somebody has
 copied under another name.
 """
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 
 from cursus import layout
-from cursus.console.suggestions import suggest_name
 from cursus.evidence.last_write import LastWrite, find_last_write
 from cursus.evidence.misplaced import read_topic_name
 from cursus.formats import timestamps
@@ -24,7 +23,7 @@ from cursus.replay.record_counts import find_foreign_folders
 from cursus.replay.survey import guard
 from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
-from inspect_db.check.renames import Rename, view_of_one_folder, with_rotated_logs
+from inspect_db.check.renames import Rename, view_of_one_folder
 from inspect_db.failure import Failure
 from inspect_db.salvage.metadata.definitions import read_declared_topics
 from inspect_db.salvage.reading.log import Log
@@ -112,43 +111,6 @@ def open_backup(path: str) -> Iterator[Backup]:
     ):
         reject_interrupted_replace(source.name, plan)
         yield Backup(source.name, evidence, plan, source)
-
-
-@contextmanager
-def open_backups(
-    paths: Sequence[str], evidence: Evidence, plan: Plan, same_topics: Sequence[str] = ()
-) -> Iterator[tuple[Backup, ...]]:
-    """Open rotated files, the backups at ``paths``, and copied topic directories.
-
-    Raises :class:`Failure`.
-    """
-    confirmed = frozenset(same_topics)
-    with ExitStack() as stack:
-        backups = [Backup(*item) for item in stack.enter_context(with_rotated_logs(evidence, plan))]
-        for path in dict.fromkeys(paths):
-            source = stack.enter_context(sources.open_source(path))
-            backup_evidence, backup_plan = stack.enter_context(
-                open_and_check(source.require_files())
-            )
-            reject_interrupted_replace(source.name, backup_plan)
-            backups.append(
-                Backup(
-                    source.name, backup_evidence, backup_plan, source, confirmed_topics=confirmed
-                )
-            )
-        _require_topics(same_topics, [item for item in backups if item.source])
-        yield (*backups, *find_copied_topics(evidence, plan))
-
-
-def _require_topics(topics: Sequence[str], backups: Sequence[Backup]) -> None:
-    """Raise :class:`Failure` for a mistyped topic, whose records would otherwise stay behind."""
-    known = {topic for backup in backups for topic, _ in backup.plan.partitions}
-    for topic in topics:
-        if topic not in known:
-            raise Failure(
-                f'--same-topic names "{topic}", but no backup in --fill-from has that topic'
-                + suggest_name(topic, known)
-            )
 
 
 def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:

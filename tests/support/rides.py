@@ -7,6 +7,7 @@ extract parts of the verdict's JSON, and run its recovery steps.
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -85,6 +86,15 @@ def swap(logs, history, part):
     """Replace the subdirectory ``part`` of ``logs`` with its older version."""
     shutil.rmtree(logs / part)
     copy(history / "old" / part, logs / part)
+
+
+def expire(logs, segment):
+    """Let retention remove the oldest segment, under a limit that is then lifted again."""
+    os.utime(logs / segment, (time.time() - 2 * 86_400,) * 2)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.alter_topic("rides", {"retention_hours": 24})
+        assert len(runtime.storage.retain("rides", 0).removed) == 1
+        runtime.storage.alter_topic("rides", {"retention_hours": 0})
 
 
 def zero(path, first, last):

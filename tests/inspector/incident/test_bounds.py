@@ -7,8 +7,10 @@ from support.database_help import log_dir
 from support.rides import (
     ACTIVE,
     CARTS,
+    FIRST,
     PAYMENTS,
     copy,
+    expire,
     figures,
     kinds,
     swap,
@@ -221,7 +223,7 @@ def test_an_upper_bound_includes_the_records_after_a_late_checkpoint(logs):
 
 @pytest.mark.parametrize("pattern", ["partition_0*", "partition_0_segment_*"])
 def test_records_that_had_expired_in_a_backup_are_not_destroyed(logs, tmp_path, pattern):
-    lose_rides(logs, f"*_{0:020}.*")  # as retention does
+    expire(logs, FIRST)
     backup = copy(logs, tmp_path / "backup")
     lose_rides(logs, pattern)
     found = figures(verdict_document(logs, backup))

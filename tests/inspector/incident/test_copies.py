@@ -15,6 +15,7 @@ from support.rides import (
     FIRST,
     SECOND,
     copy,
+    expire,
     figures,
     follow,
     verdict_document,
@@ -74,15 +75,6 @@ def remove(logs, *segments):
 def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup):
     assert verdict_document(logs, backup)["offers"] == []
     assert save(logs, backup)[0].complete
-
-
-def expire(logs, segment):
-    """Let retention remove the oldest segment, under a limit that is then lifted again."""
-    os.utime(logs / segment, (time.time() - 2 * 86_400,) * 2)
-    with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.alter_topic("rides", {"retention_hours": 24})
-        assert len(runtime.storage.retain("rides", 0).removed) == 1
-        runtime.storage.alter_topic("rides", {"retention_hours": 0})
 
 
 def accept_loss(logs):
@@ -283,7 +275,7 @@ def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_p
 def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, packed, capsys):
     assert not save(backup, logs)[0].complete
     newer = shutil.make_archive("newer", "gztar", logs.parent, logs.name) if packed else logs
-    assert run(["verdict", str(backup), "--fill-from", str(newer)]) == 0
+    assert run(["verdict", str(backup), "--fill-from", str(newer)]) == 4
     assert "Optional steps" in capsys.readouterr().out
     document = verdict_document(backup, newer)
     assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])

@@ -127,7 +127,7 @@ def test_the_steps_lead_to_every_record_in_its_order(site):
     assert '10 records from before the start of "receipts"' in steps
     assert "lost+found" not in steps
     assert "another backup" not in steps
-    screen = site.run(re.search(r"`(inspect-db verdict [^`]*)`", steps)[1])
+    screen = site.run(re.search(r"`(inspect-db verdict [^`]*)`", steps)[1], allowed=(4,))
     assert "already passed" not in screen
     assert "lost" not in screen.splitlines()[-1]
     for command in re.findall(r"^ {9}(\S.*)", screen, re.MULTILINE):

@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from support.rides import FIRST, SECOND, copy, follow, verdict_document, work
+from support.rides import FIRST, SECOND, copy, expire, follow, verdict_document, work
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -30,13 +30,12 @@ def shorten_retention(logs):
         runtime.storage.alter_topic("rides", {"retention_bytes": 100})
 
 
-def lose_head(logs):
-    for path in (logs / FIRST, (logs / FIRST).with_suffix(".index")):
-        path.unlink()
+def expire_head(logs):
+    expire(logs, FIRST)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", [make_old, shorten_retention, lose_head])
+@pytest.mark.parametrize("change", [make_old, shorten_retention, expire_head])
 def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change):
     directory = copy(history / "old", tmp_path / "directory")
     change(logs)
@@ -101,6 +100,7 @@ def test_a_backup_that_ends_before_the_log_begins_has_a_price(logs, history):
         (logs / name).unlink()
         (logs / name).with_suffix(".index").unlink()
         (logs / name).with_suffix(".crc").unlink()
+    (logs / "rides/partition_0.start").unlink()
     (offer,) = verdict_document(logs, history / "old")["offers"]
     assert (offer["topic"], offer["records"]) == ("rides", 20)
     assert "they follow the newer records, and consumers reprocess them" in offer["text"]

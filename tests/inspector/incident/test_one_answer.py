@@ -8,7 +8,18 @@ from contextlib import closing
 
 import pytest
 from support.browse_help import Site
-from support.rides import FIRST, SECOND, bill, copy, figures, kinds, swap, verdict_document, zero
+from support.rides import (
+    FIRST,
+    SECOND,
+    bill,
+    copy,
+    expire,
+    figures,
+    kinds,
+    swap,
+    verdict_document,
+    zero,
+)
 
 import inspect_db
 from cursus import layout
@@ -60,13 +71,13 @@ def status(path):
 
 
 @pytest.mark.slow
-def test_the_verdict_sees_older_offsets_and_fails_on_request(older_offsets, capsys):
+def test_the_verdict_sees_older_offsets_and_fails(older_offsets, capsys):
     document = verdict_document(older_offsets)
-    assert (document["verdict"], document["data_may_be_missing"]) == ("starts_clean", True)
+    assert (document["verdict"], document["data_may_be_missing"]) == ("starts_with_damage", True)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
-    assert run(["verdict", str(older_offsets)]) == 0
+    assert run(["verdict", str(older_offsets)]) == 4
     assert capsys.readouterr().out.startswith(DOUBT)
-    assert run(["verdict", "--strict", str(older_offsets)]) == 4
+    assert run(["verdict", "--no-strict", str(older_offsets)]) == 0
 
 
 def test_a_healthy_directory_passes_every_command(logs):
@@ -77,7 +88,7 @@ def test_a_healthy_directory_passes_every_command(logs):
 
 @pytest.mark.slow
 def test_older_offsets_are_neither_ready_nor_clean(older_offsets):
-    assert (is_ready(older_offsets), status(older_offsets)) == (False, "unconfirmed")
+    assert (is_ready(older_offsets), status(older_offsets)) == (False, "starts_with_damage")
 
 
 @pytest.mark.slow
@@ -98,7 +109,7 @@ def test_the_database_doubts_older_offsets(older_offsets, tmp_path):
     site = Site({"a": tmp_path / "a.db", "b": tmp_path / "a.db"})
     assert DOUBT in site.page("/-/cursus/a")
     assert "STARTS CLEAN" not in site.page("/-/cursus")
-    assert status(tmp_path / "a.db") == "unconfirmed"
+    assert status(tmp_path / "a.db") == "starts_with_damage"
 
 
 def test_a_group_that_only_the_journal_knows_makes_all_positions_doubtful(logs):
@@ -113,8 +124,7 @@ def test_a_group_that_only_the_journal_knows_makes_all_positions_doubtful(logs):
 
 def test_what_retention_removed_before_a_change_to_compaction_is_no_loss(logs):
     for path in (FIRST, SECOND):
-        (logs / path).unlink()
-        (logs / path).with_suffix(".index").unlink()
+        expire(logs, path)
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.alter_topic("rides", {"cleanup_policy": "compact"})
     assert kinds(verdict_document(logs)) == []
@@ -146,8 +156,8 @@ def test_a_nested_log_directory_makes_the_salvage_incomplete(logs, history):
 
 def test_a_log_that_is_shorter_than_its_checkpoint_is_not_ready(logs):
     (logs / "rides" / layout.hwm_file_name(0)).write_text("35")
-    assert verdict_document(logs)["verdict"] == "starts_with_repairs"
-    assert (is_ready(logs), run(["verdict", "--strict", str(logs)])) == (False, 4)
+    assert verdict_document(logs)["startup_verdict"] == "starts_with_repairs"
+    assert (is_ready(logs), run(["verdict", str(logs)])) == (False, 4)
 
 
 def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monkeypatch, capsys):

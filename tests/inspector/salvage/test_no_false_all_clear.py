@@ -41,20 +41,21 @@ def backup(history, tmp_path):  # noqa: F811
 
 @pytest.fixture
 def verdict(capsys):
-    """The document, with the exit codes without and with --strict, and the headline."""
+    """The document, with the exit codes with and without --no-strict, and the headline."""
 
     def ask(*words):
         words = ["verdict", *map(str, words)]
         capsys.readouterr()
-        plain = run(words)
+        plain = run([*words, "--no-strict"])
         headline = capsys.readouterr().out.partition(":")[0]
-        strict = run([*words, "--strict", "--json"])
+        strict = run([*words, "--json"])
         return json.loads(capsys.readouterr().out) | {"answer": (plain, strict, headline)}
 
     return ask
 
 
 CLEAN, DOUBTFUL = (0, 0, "STARTS CLEAN"), (0, 4, "STARTS, BUT DATA MAY BE MISSING")
+DAMAGED = 4, 4, "STARTS WITH DAMAGE"
 
 
 def read_served_rides(path):
@@ -146,18 +147,11 @@ def test_a_copy_that_was_compacted_since_is_not_offered_either(tmp_path, verdict
     assert list_offers(verdict("older", "--fill-from", "newer")) == [("more_records", "prices")]
 
 
-@pytest.fixture
-def for_ever(tmp_path):
-    (tmp_path / "broker.json").write_text('{"log_retention_hours": -1}')
-    return "--config", tmp_path / "broker.json"
-
-
 @pytest.mark.slow
-def test_without_retention_a_removed_first_segment_is_filled(directory, backup, verdict, for_ever):
+def test_a_removed_first_segment_is_filled(directory, backup, verdict):
     remove(directory, FIRST)
-    assert verdict(directory, "--fill-from", backup)["answer"] == CLEAN  # it may have expired
-    found = verdict(directory, "--fill-from", backup, *for_ever)
-    assert (found["answer"], kinds(found), found["offers"]) == (DOUBTFUL, ["missing"], [])
+    found = verdict(directory, "--fill-from", backup)
+    assert (found["answer"], kinds(found), found["offers"]) == (DAMAGED, ["missing"], [])
     assert figures(found) == {
         ("rides", "recoverable"): ("exact", 10),
         ("notify", "never_read"): ("at_most", 2),  # it has passed them since the backup
@@ -169,19 +163,19 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
 
 
 @pytest.mark.slow
-def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict, for_ever):
+def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict):
     remove(directory, FIRST, SECOND)
-    found = verdict(directory, "--fill-from", backup, *for_ever)
+    found = verdict(directory, "--fill-from", backup)
     assert (figures(found)["rides", "recoverable"], list_offers(found)) == (("exact", 20), [])
     # The checksums have proven the backup's records, and so would the groups.
     remove_checksums(directory)
     with BlockingRuntime.start(str(directory)) as runtime:
         for group in ("billing", "notify"):
             runtime.storage.delete_group(group)
-    found = verdict(directory, "--fill-from", backup, *for_ever)
-    assert (found["answer"], kinds(found)) == (DOUBTFUL, ["missing"])
+    found = verdict(directory, "--fill-from", backup)
+    assert (found["answer"], kinds(found)) == (DAMAGED, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)
-    assert list_offers(found) == [("other_history", "rides")]
+    assert list_offers(found) == [("other_history", "rides"), ("kept_gap", None)]
 
 
 def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, backup, verdict):

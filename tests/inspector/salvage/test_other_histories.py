@@ -1,6 +1,7 @@
 """The journal supplies and names only what belongs to this history, this life and this hole."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -191,8 +192,10 @@ def test_a_journal_whose_commits_have_all_expired_is_not_called_foreign(logs):
         for values in ("a", "b", "c"):
             teller.storage.partition("debits", 0).roll()
             teller.publish("debits", [values] * 2)
-    for name in (layout.segment_log(0, 0), layout.segment_index(0, 0), layout.segment_log(0, 4)):
-        (logs / "debits" / name).unlink()
+        os.utime(logs / "debits" / layout.segment_log(0, 0), (1, 1))
+        teller.storage.alter_topic("debits", {"retention_hours": 24})
+        assert teller.storage.retain("debits", 0).removed == (0,)
+    (logs / "debits" / layout.segment_log(0, 4)).unlink()
     (logs / "debits" / layout.producers_file_name(0)).unlink()  # as if it had forgotten the ID
     assert "another history" not in str(verdict_document(logs)["incidents"])
 

@@ -72,7 +72,8 @@ def test_what_is_left_out_is_said(
     status = run(["salvage", str(log_dir(name)), "-o", str(tmp_path / "saved"), "--json"])
     output = capsys.readouterr()
     found: list[dict[str, Any]] = json.loads(output.out)
-    seen = {gap["reason"] for item in found for gap in item["gaps"]} - {"compacted", "expired"}
+    # Upstream's broker has not recorded that its retention removed the first segments.
+    seen = {gap["reason"] for item in found for gap in item["gaps"]} - {"compacted", "unknown"}
     assert seen <= reasons
     assert bool(seen or any(item["unread_bytes"] for item in found)) == bool(reasons)
     assert status == (3 if reasons else 0)

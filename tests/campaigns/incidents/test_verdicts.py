@@ -73,7 +73,7 @@ def test_a_topic_without_log_and_definition_may_have_been_deleted(logs, copies, 
     (logs / layout.MANIFEST).write_bytes(copies[0][layout.MANIFEST][0])
     (logs / LOG).unlink()
     status, word, text = verdict(logs)
-    assert (status, word) == (0, DOUBT)
+    assert (status, word) == (4, DOUBT)
     assert "shows that it had reached offset 5" in text
 
 
@@ -88,7 +88,7 @@ def test_a_crash_during_retention_loses_nothing(logs, verdict):
     (logs / "t" / layout.segment_log(0, 5)).touch()
     assert verdict(logs)[:2] == (0, "STARTS CLEAN")
     (logs / f"{LOG}.deleted").unlink()
-    assert verdict(logs)[:2] == (0, DOUBT)
+    assert verdict(logs)[:2] == (4, DOUBT)
 
 
 def test_only_the_index_shows_that_a_log_was_longer(logs, verdict):
@@ -96,7 +96,7 @@ def test_only_the_index_shows_that_a_log_was_longer(logs, verdict):
     (logs / LOG).write_bytes((logs / LOG).read_bytes()[: 2 * FRAME])
     remove(logs / "t", "*.hwm", "*.producers")
     status, word, text = verdict(logs)
-    assert (status, word) == (0, DOUBT)
+    assert (status, word) == (4, DOUBT)
     assert "index_entry_beyond_log" in text
 
 

@@ -36,6 +36,7 @@ from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import Durable, discard
 
 _CHUNK_BYTES: Final = 1 << 20
+_REMNANTS: Final = {layout.FileKind.SEGMENT_INDEX, layout.FileKind.SEGMENT_CHECKSUMS}
 #: The errors of a file system or a pair of them on which this hard link is not possible.
 _NO_LINK: Final = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP, errno.ENOSYS})
 
@@ -78,6 +79,14 @@ def install_logs(disk: Durable, evidence: Evidence, repair: Repair, archive: str
 def accept_lost_start(disk: Durable, plan: Plan, key: PartitionKey) -> None:
     """Note in a start record that the operator gives up the lost offsets before the log."""
     log, folder = plan.partitions[key].log, os.path.join(plan.log_dir, key[0])
+    # What is left of the lost segments would keep up the alarm. Until the record is written, it
+    # still shows the loss, so the same command can finish after an interruption.
+    for name in os.listdir(folder):
+        file = layout.classify((key[0], name), directory=False)
+        is_before_log = file.partition == key[1] and (file.base or 0) < log.log_start
+        if file.kind in _REMNANTS and is_before_log:
+            disk.unlink(os.path.join(folder, name))
+    trees.sync_folders(disk, folder)
     removals = tuple(
         msgspec.structs.replace(it, cause="accepted_loss") if it.cause == "lost" else it
         for it in log.removals

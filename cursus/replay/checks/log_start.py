@@ -13,7 +13,7 @@ above 0, without a valid record    are gone for an unknown cause, which alone is
 Some topics need no record, because retention has never applied to them.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 from cursus import layout
@@ -38,8 +38,7 @@ def check_log_start(evidence: Evidence, log: CheckedLog, topic: TopicStorage) ->
     is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
     removals = explain_start(record, log.log_start, is_exempt=is_exempt)
     log = replace(log, start_record=record, removals=removals)
-    findings = (_explain_remnant(it, removals) for it in log.findings)
-    return replace(log, findings=(*findings, *_report_losses(log)))
+    return replace(log, findings=(*log.findings, *_report_losses(log)))
 
 
 def read_start_record(
@@ -68,16 +67,6 @@ def explain_start(
     if start <= record.start:
         return record.list_below(start)
     return (*record.removals, Removal(record.start, start, "lost"))
-
-
-def _explain_remnant(item: Finding, removals: Iterable[Removal]) -> Finding:
-    """The index of a lost segment is no new sign of a loss that the operator has accepted."""
-    if item.code != "index_without_log":
-        return item
-    base = layout.classify(tuple(item.path.split("/")), directory=False).base or 0
-    if any(it.cause == "accepted_loss" and it.first <= base < it.end for it in removals):
-        return replace(item, detail={**item.detail, "explained": True})
-    return item
 
 
 def _report_losses(log: CheckedLog) -> Iterator[Finding]:

@@ -18,6 +18,7 @@ from support.rides import (
     SECOND,
     bill,
     copy,
+    expire,
     figures,
     files,
     follow,
@@ -163,8 +164,8 @@ def other_topic(logs):
 
 
 def spare_of_an_expired_segment(logs):
-    (logs / FIRST).rename(logs / f"{FIRST}.bak")
-    (logs / FIRST).with_suffix(".index").unlink()
+    shutil.copy(logs / FIRST, logs / f"{FIRST}.bak")
+    expire(logs, FIRST)
     (logs / SECOND).write_bytes(b"")
 
 

@@ -109,13 +109,14 @@ def test_an_empty_directory_gets_no_offer_for_what_the_newer_backup_has(site):
     assert site.read("orders") == make_names("a", 10) + make_names("b", 10)
 
 
-def test_nobody_is_sent_to_look_for_records_that_may_have_expired(site):
-    site.create("orders", retention_bytes=1 << 20)
+def test_nobody_is_sent_to_look_for_records_whose_fate_is_unknown(site):
+    site.create("orders")
     site.send("orders", make_names("a", 10), roll=True)
     site.send("orders", make_names("b", 10), roll=True)
     site.send("orders", make_names("c", 10), roll=True)
     site.send("orders", make_names("d", 10))
     site.back_up("monday")
+    (site.logs / "orders/partition_0.start").unlink()
     for base in (0, 20):  # retention may have removed the first, but not the other one
         for path in site.logs.glob(f"orders/*_{base:020}.*"):
             path.unlink()
@@ -362,22 +363,8 @@ def test_a_backups_differing_last_record_rewinds_groups_unless_it_is_proven_dama
     assert site.read("orders", "billing") == make_names("order", 20, first_unread)
 
 
-def test_a_lost_log_gets_no_offer_for_records_that_had_expired_in_the_newer_backup(site):
-    site.create("clicks", retention_bytes=1500)
-    site.send("clicks", make_names("a", 10), roll=True)
-    site.back_up("monday")
-    site.send("clicks", make_names("b", 12))
-    for path in site.logs.glob(f"clicks/*_{0:020}.*"):  # as retention does
-        path.unlink()
-    site.back_up("tuesday")
-    shutil.rmtree(site.logs / "clicks")
-    (offer,) = site.ask()["offers"]
-    assert (offer["copy"], offer["records"]) == (str(site.work / "tuesday"), 12)
-    assert "Retention may have removed them" in offer["text"]
-
-
 @pytest.mark.parametrize(("unsaved", "lost"), [(0, []), (5, ["destroyed"])])
-def test_records_of_a_lost_log_that_may_have_expired_are_not_called_destroyed(site, unsaved, lost):
+def test_a_lost_log_comes_back_although_it_exceeded_a_limit(site, unsaved, lost):
     site.create("clicks", retention_bytes=1500)
     site.send("clicks", make_names("a", 10), roll=True)
     site.send("clicks", make_names("b", 12))
@@ -387,8 +374,9 @@ def test_records_of_a_lost_log_that_may_have_expired_are_not_called_destroyed(si
         path.unlink()
     verdict = site.ask()
     measures = {it["measure"] for it in verdict["impact"] if it["topic"] == "clicks"}
-    assert measures - {"recoverable"} == {*lost, "possibly_missing"}
-    assert "Retention may have removed them" in text_of(verdict["offers"])
+    assert measures - {"recoverable"} == set(lost)
+    site.take(verdict)
+    assert site.read("clicks") == make_names("a", 10) + make_names("b", 12)
 
 
 @pytest.mark.parametrize("keeps_directory", [False, True])

@@ -145,9 +145,9 @@ def _advise_on_refusal(log_dir: str, path: Path, *, has_verdict: bool = False) -
     if _has_lost_topic(path):
         yield "Do not delete the topic, because its groups would lose their offsets."
     yield (
-        "After `cursus repair`, the updates go on by themselves. If they are still refused then, "
-        "or if you recover the log directory or accept it as it is, begin a new copy in an empty "
-        "directory. Keep this one until then."
+        "After `cursus repair`, also with --accept-loss, the updates go on by themselves. If they "
+        "are still refused then, or if you recover the log directory or leave it as it is, begin a "
+        "new copy in an empty directory. Keep this one until then."
     )
 
 

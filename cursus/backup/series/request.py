@@ -1,5 +1,6 @@
 """The arguments of one run of a series, and the broker's settings that follow from them."""
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -44,10 +45,12 @@ class Request:
         return ()
 
     def find_config_for_verdict(self) -> str | None:
-        """Return the configuration file, if a verdict can use it. A verdict reads no variables."""
+        """Return the configuration file, unless a verdict would reject it or get other limits."""
         with suppress(ConfigError):
-            from_file = _select_settings(load_to_predict(self.config_file, strict=True))
-            if from_file == _select_settings(self._load()):
+            from_file = load_to_predict(self.config_file, strict=True)
+            log_dir = from_file.explicit.get("log_dir", self.log_dir)
+            is_same_directory = os.path.realpath(log_dir) == os.path.realpath(self.log_dir)
+            if is_same_directory and _select_settings(from_file) == _select_settings(self._load()):
                 return self.config_file
         return None
 

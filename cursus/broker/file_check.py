@@ -19,6 +19,7 @@ from cursus.broker.topics import Topics
 from cursus.storage.disk.executor import Job
 from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.errors import StoreError
+from cursus.storage.log.start_file import StartFile
 from cursus.storage.metadata.journal_log import Journal
 
 _FILES_PER_JOB: Final = 500
@@ -38,6 +39,16 @@ async def check_files(
                 await (journal if key is None else topics.partition(*key).log).check_files()
 
 
+async def check_start_records(topics: Topics, run_job: Callable[[Job], Awaitable[Any]]) -> None:
+    """Write the start records again that are missing or wrong. The broker knows their content."""
+    keys = list(topics.declared_keys())
+    files = ((key, file) for key in keys if (file := topics.find_start_file(key)))
+    while batch := list(islice(files, _FILES_PER_JOB)):
+        for key in await run_job(partial(_select_wrong_records, batch)):
+            with suppress(StoreError, OSError):
+                await topics.partition(*key).log.check_files()
+
+
 def may_have_lost_files(topics: Topics, journal: Journal) -> bool:
     """Is a file known to be lost, or does an open one seem so?"""
     guards = (journal.guard, *(guard for it in topics.used for guard in it.log.guards))
@@ -53,3 +64,7 @@ def _list_guards(topics: Topics, journal: Journal) -> Iterator[_Guarded]:
 
 def _select_suspects(batch: Sequence[_Guarded]) -> list[Key | None]:
     return [key for key, guard in batch if not guard.is_lost and guard.is_suspect()]
+
+
+def _select_wrong_records(batch: Sequence[tuple[Key, StartFile]]) -> list[Key]:
+    return [key for key, file in batch if file.is_suspect()]

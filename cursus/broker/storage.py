@@ -28,7 +28,7 @@ from cursus.broker.arguments import read_offsets
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_coordinator import Coordinator
 from cursus.broker.coordinator.transaction_state import Transactions
-from cursus.broker.file_check import check_files, may_have_lost_files
+from cursus.broker.file_check import check_files, check_start_records, may_have_lost_files
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import PrefetchedDigests
@@ -37,7 +37,7 @@ from cursus.broker.partition.visibility import visibility_after_startup
 from cursus.broker.settings import Settings
 from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_slots
 from cursus.broker.startup_repairs import StartupRepairer
-from cursus.broker.topics import Topics, find_segment_ends
+from cursus.broker.topics import Topics
 from cursus.catalogue.findings import Step
 from cursus.formats.arguments import read_flag
 from cursus.formats.enum_names import enum_text
@@ -66,7 +66,7 @@ from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_files import take_lock
 from cursus.storage.log.partition_log import LogContext
 from cursus.storage.log.retention import RetentionResult, read_segment
-from cursus.storage.log.start_file import StartFile
+from cursus.storage.log.start_file import adopt_log_starts
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.journal_store import JournalStore
 from cursus.storage.metadata.manifest_store import ManifestStore
@@ -202,11 +202,6 @@ class Storage:
             visibility=visibility_after_startup(plan),
             monotonic_clock=machine.ticks_ns,
             events={key: item.aggregates.take_events() for key, item in plan.partitions.items()},
-            segment_ends={
-                key: find_segment_ends(item.log, state.logs[key])
-                for key, item in plan.partitions.items()
-                if key in state.logs
-            },
         )
         internal_partition = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions
@@ -241,12 +236,7 @@ class Storage:
         self._repairer.apply_changes(plan.openings)
         if self.settings.log.log_record_checksums:
             add_slots_of_commits(files, self.log_dir, plan)
-        for key, log in state.logs.items():
-            checked = plan.partitions[key].log if key in plan.partitions else None
-            stored = checked.start_record if checked else None
-            if stored != log.start_record and (stored or log.bases != (0,)):
-                file = StartFile(files, self.log_dir, log, self.machine.now_ns)
-                file.refresh(log.bases[0], log.next_offset, is_durable=False)
+        adopt_log_starts(files, self.log_dir, plan, self.machine.now_ns)
         self.active_logs = _read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
@@ -513,6 +503,7 @@ class Storage:
             # A look at every partition would slow down each stop, so it needs a reason.
             if may_have_lost_files(topics, self.transactions.journal):
                 await check_files(topics, self.transactions.journal, self.beside)
+            await check_start_records(topics, self.beside)
             for partition in topics.used:
                 if partition.dirty:
                     topics.dirty_partitions[partition] = None

@@ -47,7 +47,6 @@ from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_log import LogContext, PartitionLog
-from cursus.storage.log.read import NO_ENDS, SegmentEnd
 from cursus.storage.log_settings import LogSettings
 from cursus.wire.columnar.stored_frames import PublishedBatch
 
@@ -100,9 +99,8 @@ class Partition:
 
     ``log_state`` is the state of its log after startup, or an empty state. ``visibility`` contains
     its transactions. ``on_dirty`` is called when a checkpoint must be written. ``startup_events``
-    are the events that the startup check has found, and ``segment_ends`` says where it found each
-    closed segment to end. ``require_home`` raises an error if events of a batch belong to another
-    partition. Its last argument says whether it may block to read a log.
+    are the events that the startup check has found. ``require_home`` raises an error if events of a
+    batch belong to another partition. Its last argument says whether it may block to read a log.
     """
 
     def __init__(
@@ -118,13 +116,11 @@ class Partition:
         on_dirty: Callable[[Partition], None],
         require_home: Callable[[Partition, EventBatch, bool], None],
         startup_events: ScannedEvents | None = None,
-        segment_ends: Mapping[int, SegmentEnd] = NO_ENDS,
     ) -> None:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
         self.log = PartitionLog(
             context=context,
-            ends=segment_ends,
             topic=definition.name,
             partition=partition,
             settings=settings,

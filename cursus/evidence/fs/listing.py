@@ -13,6 +13,7 @@ also read::
                              transactions that are committed in the journal
     __consumer_offsets       before the topics whose offsets were committed
     checkpoints, indexes     before the logs of the same directory
+    start records            after these logs, so that they explain what retention has removed
     journal again            after every log, to check that no transaction was decided meanwhile
 
 If the limit of open files is too low, the remaining files are read later by their names. But a
@@ -329,10 +330,10 @@ def _reading_order(entry: Entry) -> int:
         if entry.type != "directory":
             return 0
         return 1 if entry.path == layout.INTERNAL_TOPIC else 2
-    # Within a topic: directories, then other files, then logs.
+    # Within a topic: directories, then other files, then logs, then start records.
     if entry.type == "directory":
         return 0
-    return 2 if entry.kind is FileKind.SEGMENT_LOG else 1
+    return {FileKind.SEGMENT_LOG: 2, FileKind.START_RECORD: 3}.get(entry.kind, 1)
 
 
 def _stat_again(directory: int, entry: Entry, path: str) -> os.stat_result | None:

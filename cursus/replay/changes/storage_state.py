@@ -63,6 +63,8 @@ class LogState:
     has_unsaved_producers: bool = field(default=False, compare=False)
     #: The records that do not match their checksums.
     changed_offsets: frozenset[int] = frozenset()
+    #: The offset and the byte position at which each segment was found to end, by its base.
+    ends: Mapping[int, tuple[int, int]] = field(default_factory=dict, compare=False)
     #: What the start record should say. The file may be missing, or say something else.
     start_record: StartRecord = field(default=StartRecord(lifecycle_epoch=1), compare=False)
 
@@ -105,6 +107,7 @@ class LogState:
             producers=producers,
             forgotten_producers=forgotten,
             has_unsaved_producers=has_unsaved,
+            ends={it.segment.base: (it.expected_next, it.end_position) for it in log.segments},
             start_record=StartRecord(lifecycle_epoch=lifecycle_epoch, removals=log.removals),
         )
 

@@ -21,7 +21,7 @@ Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 
 import errno
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -54,7 +54,7 @@ from cursus.storage.log.compaction import (
     remove_temporaries,
     replace_segment,
 )
-from cursus.storage.log.read import NO_ENDS, Extent, SegmentEnd, is_resized, size_below_offset
+from cursus.storage.log.read import Extent, SegmentEnd, is_resized, size_below_offset
 from cursus.storage.log.retention import (
     RetentionResult,
     list_removals,
@@ -106,7 +106,7 @@ class PartitionFiles:
 
     ``state`` is the state of the log after startup, or ``None`` for a new log. ``lock`` is the
     function that locks the partition, or ``None`` if no other process can use these files.
-    ``settings`` can be replaced at any time. ``ends`` is as in :class:`Extent`.
+    ``settings`` can be replaced at any time.
     """
 
     def __init__(
@@ -119,7 +119,6 @@ class PartitionFiles:
         state: LogState | None,
         open_logs: OpenLogs,
         rescuer: Rescuer,
-        ends: Mapping[int, SegmentEnd] = NO_ENDS,
     ) -> None:
         self.settings = settings
         self.fs = fs
@@ -144,7 +143,9 @@ class PartitionFiles:
         #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
         self._bases, self._compacted_bases = state.bases, state.compacted_bases
         #: Each change makes a new mapping, because extents share it.
-        self._ends = ends
+        self._ends = {
+            it: SegmentEnd(*state.ends[it]) for it in state.bases[:-1] if it in state.ends
+        }
         #: The offset of the next record, and the size of the active log in bytes.
         self._next, self._active_bytes = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
@@ -450,6 +451,7 @@ class PartitionFiles:
         """Raise :class:`FileLostError` if another program has taken away a guarded file."""
         for guard in self.guards:
             guard.check()
+        self._refresh_start_record()
 
     def _leave_traces(self) -> None:
         """Let the startup check see which offsets were lost with the active log, and before it.
@@ -461,10 +463,10 @@ class PartitionFiles:
         self.missing_at_loss = self.list_missing()
         if not self._synced_next:
             return
-        self.refresh_start_record()
+        self._refresh_start_record()
         write_hwm(fs, paths.log_dir, paths.topic, paths.partition, self._synced_next)
 
-    def refresh_start_record(self) -> None:
+    def _refresh_start_record(self) -> None:
         """Write the start record again if it is wrong. A log that has never rolled needs none."""
         if self._bases != (0,):
             self.start_file.refresh(self._bases[0], self._next)
@@ -487,7 +489,7 @@ class PartitionFiles:
             announce=self._announce_removal,
         )
         self._forget_ends()
-        self.refresh_start_record()  # the pass may have ended early, or have freed a full disk
+        self._refresh_start_record()  # the pass may have ended early, or have freed a full disk
         return result
 
     def _announce_removal(self, limits: Sequence[str], listing: SegmentListing) -> None:

@@ -2,9 +2,9 @@
 
 ``PartitionFiles`` calls :func:`retain` outside the event loop. A segment, identified by its base
 offset, no longer belongs to the log once its file has been renamed to ``.deleted``. The remaining
-steps only free space, and the next startup can complete them. The pass begins with the oldest
-segment and stops at the first segment that must be kept, so that wrong modification times cannot
-cause a gap.
+steps only free space, and need no sync, because the next startup can complete them. The pass begins
+with the oldest segment and stops at the first segment that must be kept, so that wrong modification
+times cannot cause a gap. Before the first rename, the new log start is durable (``start_file``).
 
 The compaction marker is removed after the rename is durable. Otherwise a crash could restore the
 compacted log without its marker, and the broker could not read it.
@@ -109,8 +109,9 @@ def retain(
         if limits:
             announce(limits, listing)
         for number, base in enumerate(bases[:-1]):
-            _make_read_only(fs, paths, base)  # also for the closed segments that remain
-            if number < len(limits):
+            if number >= len(limits):
+                _make_read_only(fs, paths, base)
+            else:
                 markers = listing.find_markers(base)
                 lost = listing.find_index_bases(bases[number - 1] + 1 if number else 0, base)
                 remove_segment(fs, paths, base, note_removal, markers, lost)
@@ -179,7 +180,7 @@ def remove_segment(
     """Remove one segment from the log, then free its space. Raises ``OSError``.
 
     ``lost_bases`` name the lost segments before this one. Their indexes have shown the loss until
-    now, when the lost records would have expired too.
+    now, when the start record does.
     """
     log = paths.log(base)
     index = paths.index(base)
@@ -208,7 +209,6 @@ def remove_segment(
     for lost in lost_bases:
         discard(fs, paths.checksums(lost))
         fs.unlink(paths.index(lost))
-    fs.sync_directory(paths.directory)
 
 
 def _make_read_only(fs: FileSystem, paths: PartitionPaths, base: int) -> None:

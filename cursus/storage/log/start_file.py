@@ -4,7 +4,7 @@ The record in memory is the true one. The file only informs other programs, so t
 again if it differs. It may be ahead of the log for a moment, but must never be behind it, because
 retention would then look like a loss.
 
-Source: docs/spec/segments.md, section 25.
+Source: docs/spec/segments.md, section 12.1.
 """
 
 import errno
@@ -21,6 +21,7 @@ from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.log_start import explain_start
+from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import FileSystem, discard
 from cursus.storage.errors import reason
 from cursus.storage.log.segment_files import PartitionPaths
@@ -73,7 +74,7 @@ class StartFile:
         stored = self._read()
         if stored is not None and stored.start > end:
             return  # only the file shows that the log once had more records
-        if stored is not None and _list_causes(stored) == _list_causes(record):
+        if stored is not None and _list_causes(stored) == _list_causes(record):  # but other times
             self.record = stored
             return
         self.record = self._add_times(record)
@@ -87,6 +88,11 @@ class StartFile:
             if not self._has_warned:
                 _logger.warning("%s; the broker will try again", self._describe_failure(error))
             self._has_warned = True
+
+    def is_suspect(self) -> bool:
+        """Does the file seem wrong? This can run beside a job, which may then be the reason."""
+        stored = self._read()
+        return stored is None or _list_causes(stored) != _list_causes(self.record)
 
     def _add_times(self, record: StartRecord) -> StartRecord:
         now = datetime.fromtimestamp(self._clock() // 1_000_000_000, UTC)
@@ -112,6 +118,20 @@ class StartFile:
 
     def _describe_failure(self, error: OSError) -> str:
         return f"the start record {self._path} cannot be written: {reason(error)}"
+
+
+def adopt_log_starts(fs: FileSystem, log_dir: str, plan: Plan, clock: UnixClock) -> None:
+    """Record the log starts that the startup check has found, where the files say otherwise.
+
+    The storage of an earlier release needs a file for each log, and so many syncs would be slow.
+    """
+    assert plan.after is not None
+    for key, state in plan.after.logs.items():
+        stored = plan.partitions[key].log.start_record if key in plan.partitions else None
+        is_needed = stored is not None or state.bases != (0,)
+        if is_needed and stored != state.start_record:
+            file = StartFile(fs, log_dir, state, clock)
+            file.refresh(state.bases[0], state.next_offset, is_durable=False)
 
 
 def _list_causes(record: StartRecord) -> list[tuple[int, str]]:

@@ -68,7 +68,9 @@ def test_a_closed_log_can_be_repaired_after_a_start(log):
     before = read_bytes("log/orders")
     log.unlink()
     restart()
-    assert (repair()[0], read_bytes("log/orders")) == (0, before)
+    assert repair()[0] == 0
+    restart()  # which takes the loss out of the start record
+    assert read_bytes("log/orders") == before
 
 
 def test_the_checksums_of_a_lost_active_log_go_because_its_offsets_may_be_used_again():

@@ -72,7 +72,7 @@ def test_a_checkpoint_far_beyond_the_log_proves_no_loss(tmp_path, hwm, first_new
         assert list(runtime.storage.publish("orders", 0, [Record()])) == [first_new]
 
 
-def test_the_index_of_a_lost_segment_expires_with_the_segment_after_the_gap(tmp_path):
+def test_the_index_of_a_lost_segment_expires_but_the_loss_stays(tmp_path):
     write_two_segments(tmp_path)
     (tmp_path / LAST).unlink()
 
@@ -85,8 +85,8 @@ def test_the_index_of_a_lost_segment_expires_with_the_segment_after_the_gap(tmp_
             runtime.storage.retain("orders", 0)
         return [item.code for item in select_faults(plan_of(tmp_path).findings)]
 
-    assert expire(FIRST) == ["index_without_log"]
-    assert expire(f"orders/{layout.segment_log(0, 4)}") == []
+    assert expire(FIRST) == ["index_without_log", "log_head_missing"]
+    assert expire(f"orders/{layout.segment_log(0, 4)}") == ["log_head_missing"]
 
 
 @pytest.mark.slow

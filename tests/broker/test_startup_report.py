@@ -23,6 +23,8 @@ from cursus.broker.startup_report import CHANGES, count_losses, report_startup
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import finding
 from cursus.catalogue.traits import ACTION_KINDS
+from cursus.formats.metadata import log_start
+from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.formats.record import Record
 from cursus.replay.plan import Plan
 from inspect_db import fixtures
@@ -60,7 +62,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.parametrize(
     ("damage", "codes"),
     [
-        (lambda d: segment(d, 0).unlink(), {"index_without_log"}),
+        (lambda d: segment(d, 0).unlink(), {"index_without_log", "log_head_missing"}),
         (lambda d: segment(d, 3).unlink(), {"index_without_log", "segment_offsets_gap"}),
         (lambda d: segment(d, 6).unlink(), {"hwm_checkpoint_ahead_of_log"}),
         (lambda d: cut(segment(d, 6), 1), {"hwm_checkpoint_ahead_of_log"}),
@@ -93,6 +95,8 @@ def test_the_index_of_a_segment_that_was_never_begun_is_no_loss(tmp_path: Path, 
 def test_the_index_of_an_expired_segment_is_no_loss_at_any_later_start(tmp_path, monkeypatch):
     """Retention renames the index and the log, and a power cut can undo only the first."""
     log = segment(build_orders(tmp_path), 0)
+    record = StartRecord(lifecycle_epoch=1, removals=(Removal(0, 3, "retention"),))
+    log.with_name("partition_0.start").write_bytes(log_start.encode(record))
     deleted = log.rename(f"{log}.deleted")
     watch = SyncWatch(tmp_path, monkeypatch)
     assert [count_losses(start(tmp_path)) for _ in range(2)] == [{}, {}]

@@ -442,6 +442,7 @@ def run(
     system = begun.system
     name = f"{workload.name} with {fault}"
     recording = Recording(name, system.trace, begun.steps, begun.start, begun.base)
+    recording.had_full_disk = fault is not None and fault.code == errno.ENOSPC
     moments = (end, len(system.trace))
     met = moments[1] if disk.met is None else disk.met
     over = min((s.acknowledged for s in begun.steps if s.acknowledged > met), default=met)

@@ -1,4 +1,4 @@
-"""Start the engine on each crash state of a recorded workload, and check seven invariants.
+"""Start the engine on each crash state of a recorded workload, and check eight invariants.
 
 The crash campaign and its tests use :class:`Examination` for this. A *crash state* is a directory
 tree that a power loss could leave (``model.py``). A *world* is the data that clients may expect,
@@ -18,6 +18,8 @@ and the *stages* of an operation are the worlds that it passes through (``world.
    shutdown all of them are there, beside everything that was recovered.
 7. *timed*: a record has the second of the operation that wrote it, or no time, and a start
    takes no time away. On a part of the states, ``records.appended_at`` must say the same.
+8. *explained*: retention never looks like a loss, nor a loss like retention. The offsets before
+   each log are gone by retention, and after a start its record would show a lost first segment.
 
 Invariants 1 and 2 are one comparison: the recovered world must be one of the stages of
 the operation that was under way, for every moment at which a crash leaves this
@@ -51,6 +53,7 @@ from campaigns.times import query_times, read_times
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
+from cursus.formats.metadata import log_start
 from cursus.formats.record import Record
 from cursus.layout import INTERNAL_TOPIC, FileClass, FileKind
 from cursus.replay.losses import is_unwritten_tail
@@ -64,6 +67,13 @@ CONTINUED = 5
 INSPECTED = 4
 #: A database is built from one state in so many.
 QUERIED = 100
+SILENT_KINDS = {
+    FileKind.SEGMENT_INDEX,
+    FileKind.SEGMENT_CHECKSUMS,
+    FileKind.START_RECORD,
+    FileKind.START_RECORD_TEMP,
+    FileKind.JOURNAL,
+}
 
 # -- observing -------------------------------------------------------------------------------
 
@@ -240,6 +250,7 @@ class Examination:
             self._compare(state, seen)
             self._explain(state, verdict, base, after)
         self._check_times(state, base, after)
+        self._check_start_records(state, verdict, after)
         self._again(state, after)
         if report.states % CONTINUED == 0:
             self._check_further_operations(state, after, seen)
@@ -261,6 +272,19 @@ class Examination:
                 write_tree(after, Path(folder))
                 if wrong := query_times(Path(folder)).items() ^ times.items():
                     self.report.violate("timed", f"{self._where(state)}: SQL differs in {wrong}")
+
+    def _check_start_records(self, state: State, verdict: Plan, after: Tree) -> None:
+        # On a full disk, retention removes the record rather than wait for space.
+        causes = {"retention", "unknown"} if self.recording.had_full_disk else {"retention"}
+        for (topic, number), log in verdict.after.logs.items():
+            checked = verdict.partitions.get((topic, number))
+            found = {it.cause for it in checked.log.removals} if checked else set()
+            leaf = after.get(f"{topic}/partition_{number}.start")
+            record = log_start.decode(leaf.data) if leaf else None
+            start = record.start if record else None
+            if log.bases != (0,) and (start != log.bases[0] or found - causes):
+                text = f"{topic}/{number} begins at {log.bases[0]} ({found}), not at {start}"
+                self.report.violate("explained", f"{self._where(state)}: {text}")
 
     def _inspect(self, state: State, tree: Tree, started: Plan, moment: int) -> None:
         """Check that the inspector, run separately, reaches the same verdict as the startup."""
@@ -441,11 +465,11 @@ def list_times(tree: Tree) -> list[tuple[bytes, Record, int | None]]:
 
 
 def _derived(changed: set[str]) -> set[str]:
-    """Return what startup may repair in silence: indexes, checksums, an empty journal."""
+    """Return what startup may repair in silence: indexes, checksums, start records, a journal."""
     found = set()
     for path in changed:
         kind = layout.classify(tuple(path.split("/")), directory=False).kind
-        if kind in {FileKind.SEGMENT_INDEX, FileKind.SEGMENT_CHECKSUMS, FileKind.JOURNAL}:
+        if kind in SILENT_KINDS:
             found.add(path)
     return found
 

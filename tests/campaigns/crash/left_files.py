@@ -5,7 +5,8 @@ The workloads run with one caller and a fixed clock. To record the list of diges
     cd tests && python -m campaigns.crash.left_files > campaigns/crash/left_files.txt
 
 The engine may order its work as it likes. The specification fixes the bytes that it leaves after
-an orderly shutdown, so the list must stay the same. It omits the checksum files.
+an orderly shutdown, so the list must stay the same. It omits the files that upstream lacks:
+checksums and start records.
 """
 
 import hashlib
@@ -34,6 +35,8 @@ def list_files_after(workload: Workload) -> list[str]:
     lines = []
     tree = replay_trace(recording.base, recording.trace).tree()
     for path, leaf in sorted(omit_checksums(tree).items()):
+        if path.endswith(".start"):
+            continue
         description = "directory"
         if leaf is not None:
             description = (

@@ -32,6 +32,7 @@ from cursus.storage.disk.durable import FileSystem, WritableFile
 from cursus.storage.disk.write_queue import LogQueue
 from cursus.storage.log import compaction, retention
 from cursus.storage.log.partition_log import PartitionLog
+from cursus.storage.log.start_file import StartFile
 from cursus.storage.metadata.aggregate_store import AggregateFiles
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore
@@ -183,6 +184,11 @@ def _newest_first(
         ):
             retention.remove_segment(fs, paths, base, removed)
     return retention.RetentionResult()
+
+
+def _advance_in_memory(file: StartFile, removals: Any) -> None:
+    """Leave the write to the check that follows a pass."""
+    file.record = file.record.extend(removals)
 
 
 class _MarkerLate:
@@ -378,8 +384,26 @@ MUTANTS: Final = {
     "retention-newest-first": Mutant(
         "retention removes the newest closed segment first",
         "retention",
-        DATA_INVARIANTS | {"starts"},  # the start reports the gap
+        DATA_INVARIANTS | {"starts", "explained"},  # the start reports the gap
         patched=lambda: patch("cursus.storage.log.partition_files.retain", _newest_first),
+    ),
+    "start-recorded-late": Mutant(
+        "the engine records the new start of a log after retention has deleted its segments",
+        "retention",
+        invariants("starts", "explained"),
+        patched=_patch_method(StartFile, "advance", _advance_in_memory),
+    ),
+    "start-record-not-synced": Mutant(
+        "the engine does not sync a start record before it renames it",
+        "retention",
+        invariants("explained"),
+        wrap=forgets("fsync", lambda path: path.endswith(".start.tmp")),
+    ),
+    "start-record-stays-ahead": Mutant(
+        "at startup, the engine keeps a start record that is ahead of its log",
+        "retention",
+        invariants("explained"),
+        patched=lambda: patch("cursus.broker.storage.adopt_log_starts"),
     ),
     "compacted-log-not-synced": Mutant(
         "a compacted log replaces the old log without an fsync of the file",

@@ -91,6 +91,7 @@ class Recording:
     notes: list[object] = field(default_factory=list)
     #: The recording of the process before this one.
     earlier: Recording | None = None
+    had_full_disk: bool = False
 
     def list_appends(self) -> set[tuple[bytes, int]]:
         """The ledger of times: each frame, with the second at which an operation has written it."""

@@ -1,11 +1,16 @@
 """What is durable before each step of a roll, a retention pass, a compaction and a truncation."""
 
+import errno
+from contextlib import nullcontext
+from unittest import mock
+
 import pytest
 from support.compactable_logs import log_settings, open_log
 from support.sync_watch import SyncWatch
 
 from cursus import layout
 from cursus.formats.record import Record
+from cursus.storage.disk.durable import Durable
 from cursus.storage.log.compaction import remove_empty_segments
 
 #: Every record but the first of a segment gets an index entry.
@@ -46,11 +51,22 @@ def test_a_segment_has_durably_left_the_log_before_retention_frees_its_space(tmp
     with open_three_segments(tmp_path, log_retention_bytes=1) as log:
         assert log.apply_retention().removed == (0, 2)
         assert watch.unsynced_before("unlink", "orders/*", "orders") == set()
-        assert watch.unsynced("orders") == set()
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_start_record_is_durably_new_or_gone_before_retention_renames(tmp_path, watch, is_full):
+    full_disk = mock.patch.object(Durable, "replace_file", side_effect=OSError(errno.ENOSPC, ""))
+    with open_three_segments(tmp_path, log_retention_bytes=1) as log:
+        with full_disk if is_full else nullcontext():
+            assert log.apply_retention().removed == (0, 2)
+        assert (tmp_path / "orders/partition_0.start").exists() != is_full
+        for pattern in ("orders", "*.start"):
+            assert watch.unsynced_before("rename", f"{index_at(0)}*", pattern) == set()
 
 
 def test_the_copies_of_a_compaction_are_durable_before_they_get_their_names(tmp_path, watch):
     with open_three_segments(tmp_path, log_cleanup_policy="compact") as log:
+        watch.forget_steps()
         log.compact()
     # The copy gets the time of its original after the sync. Losing that time loses no record.
     assert watch.unsynced_before("rename", "orders/*", "*00.*") == {

@@ -24,7 +24,7 @@ from cursus.cli.output import print_message
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import recognise
-from cursus.evidence.live_copy import BACKUP, CURRENT, NAME_IN_SERIES, read_update_time
+from cursus.evidence.live_copy import NAME_IN_SERIES, read_update_time
 from cursus.evidence.refusal import format_losses, read_losses
 from cursus.formats import timestamps
 from cursus.host.access import Account
@@ -133,15 +133,14 @@ def _advise_on_markers(copy: LiveCopy, markers: Sequence[str]) -> Iterator[str]:
         yield "The next update will name the other markers."
 
 
-def _advise_on_refusal(log_dir: str, path: Path, *, has_verdict: bool = False) -> Iterator[str]:
+def _advise_on_refusal(log_dir: str, path: Path) -> Iterator[str]:
     verdict = f"inspect-db verdict {quote(log_dir)}"
     check = "Check the log directory, with the broker's --config if it has one"
     if not (when := _format_update_time(path)):
         yield f"{check}: {verdict}"
         return
     yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
-    if not has_verdict:
-        yield f"{check}: {verdict} --fill-from {quote(str(path / CURRENT / BACKUP))}"
+    yield f"{check}: {verdict} --fill-from {quote(str(path))}"
     if _has_lost_topic(path):
         yield "Do not delete the topic, because its groups would lose their offsets."
     yield (
@@ -191,18 +190,14 @@ def _describe_omissions(copy: LiveCopy) -> Iterator[str]:
         )
 
 
-def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list[str]:
-    """Return the warning of a nightly run about its live copy. A healthy copy, or none, has none.
-
-    If the run ``has_verdict``, it has printed one with the copy and the backups. A second one with
-    only the copy could give up records.
-    """
+def check_copy_of_series(request: Request) -> list[str]:
+    """Return the warning of a nightly run about its live copy, unless that is healthy or absent."""
     path = Path(request.folder, NAME_IN_SERIES)
     if not os.path.lexists(path):
         return []
     try:
         with explain_thread_limit(BackupError):
-            lines = call_in_background(lambda: list(_describe_health(request, path, has_verdict)))
+            lines = call_in_background(lambda: list(_describe_health(request, path)))
             return lines.result(live_losses.HUNG_SECONDS)
     except TimeoutError:
         cause = "its disk does not respond"
@@ -213,20 +208,20 @@ def check_copy_of_series(request: Request, *, has_verdict: bool = False) -> list
     return [f"warning: the live copy {path} cannot be checked: {cause}"]
 
 
-def _describe_health(request: Request, path: Path, has_verdict: bool) -> Iterator[str]:
+def _describe_health(request: Request, path: Path) -> Iterator[str]:
     log_dir, subject = request.log_dir, f"warning: the live copy {path}"
     if not path.is_dir():
         yield f"{subject} is missing. Mount its disk, or remove the link if you keep no live copy"
         return
     if losses := read_losses(path):
         yield f"{subject} refuses to follow the log directory: {format_losses(losses)}"
-        yield from _advise_on_refusal(log_dir, path, has_verdict=has_verdict)
-    elif is_stale(path):
-        if when := _format_update_time(path):
-            yield f"{subject} is stale: its last update was at {when}"
-        else:
-            yield f"{subject} has no finished update"
-        yield (
-            "Check that the broker and the copy's service are running. To see why an update fails, "
-            f"run: cursus backup --log-dir {quote(log_dir)} --update {quote(str(path))}"
-        )
+    elif not is_stale(path):
+        return
+    elif when := _format_update_time(path):
+        yield f"{subject} is stale: its last update was at {when}"
+    else:
+        yield f"{subject} has no finished update"
+    yield (
+        "Check that the broker and the copy's service are running. To see why an update fails, "
+        f"run: cursus backup --log-dir {quote(log_dir)} --update {quote(str(path))}"
+    )

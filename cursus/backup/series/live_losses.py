@@ -9,7 +9,7 @@ from cursus.backup.series.decisions import Check, Outcome
 from cursus.console.name_lists import format_names
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.live_copy import NAME_IN_SERIES, SIDES
-from cursus.evidence.refusal import find_standing_losses, format_losses, read_losses
+from cursus.evidence.refusal import REFUSAL, find_standing_losses, format_losses
 from cursus.host.threads import call_in_background
 from cursus.storage.disk.durable import Durable
 
@@ -46,20 +46,20 @@ def ask_live_copy(folder: Path, new_backup: str) -> Witness:
     if not os.path.lexists(copy):
         return Witness()
     try:
-        identity, has_refused = call_in_background(lambda: _look_at(copy)).result(HUNG_SECONDS)
+        identity = call_in_background(lambda: _identify(copy)).result(HUNG_SECONDS)
     except OSError:  # also after the timeout. The command warns of this
         return Witness(_UNREADABLE)
-    if not has_refused:
+    if not os.path.exists(copy / REFUSAL):
         return Witness(identity)
     try:
         with LogDirectory.at(new_backup) as evidence:
             losses = find_standing_losses(copy, evidence)
     except (OSError, LogDirectoryError) as error:
-        return Witness(identity, f"its files cannot be compared: {error}")
+        return Witness(identity, f"the details cannot be read: {error}")
     return Witness(identity, format_losses(losses) if losses else "")
 
 
-def _look_at(copy: Path) -> tuple[str, bool]:
+def _identify(copy: Path) -> str:
     # The first update creates this side, even if the operator uses the same directory again.
     side = Durable().status(str(copy / SIDES[0]))
-    return f"{side.inode}/{side.born_ns}" if side else _UNREADABLE, bool(read_losses(copy))
+    return f"{side.inode}/{side.born_ns}" if side else _UNREADABLE

@@ -37,7 +37,7 @@ class Witness(NamedTuple):
                 "Mount its disk. If the copy is new, restore what you need, and add --new-series"
             )
             return Check(Outcome.NO_RESULT, (reason,))
-        return Check(Outcome.PASSED)
+        return Check(Outcome.PASSED, is_keepable=True)
 
 
 def ask_live_copy(folder: Path, new_backup: str) -> Witness:

@@ -25,7 +25,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | Code | Commands | Meaning |
 |---|---|---|
 | 0 | all | Success. A report, such as `findings` or `manifest inspect`, can still list problems. |
-| 0 | `inspect-db verdict` | A broker starts without repairs. Add `--strict` to get 4 if data may be missing. |
+| 0 | `inspect-db verdict` | A broker starts without repairs, and nothing points to a loss. |
 | 1 | all | The command failed, the broker rejected a request, or a check such as `backup validate` did not pass. |
 | 2 | all | The command line is wrong. |
 | 3 | `inspect-db verdict` | A broker repairs files, and then starts. |
@@ -36,7 +36,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | 3 | `cursus restore` | Some of the salvaged data cannot be restored. The rest is restored. |
 | 3 | `cursus offset get` without a group | The lag of a group could not be read. The other groups are shown. |
 | 3 | other commands of `cursus` | It is unknown whether the broker has executed a request. |
-| 4 | `inspect-db verdict` | A broker starts, but data is missing. |
+| 4 | `inspect-db verdict` | A broker starts, but data is or may be missing. |
 | 5 | `inspect-db verdict` | A broker will not start. |
 | 6 | `inspect-db verdict`, `diff` | Undetermined: not everything could be read or compared. |
 | 129, 130, 143 | all | SIGHUP, Ctrl-C or SIGTERM interrupted the command. But both `serve` commands and `watch` end with 0 after Ctrl-C, and `cursus serve` and `watch` also after SIGTERM. |

@@ -35,7 +35,6 @@ from cursus.formats.metadata.log_start import Cause, Removal, StartRecord
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.checks.log_start import explain_start
-from cursus.replay.losses import never_loses_log_start
 from cursus.settings.logs import COMPACT, LogSettings, topic_settings
 
 _CHANGED: Final = "has lost or changed bytes that the copy has"
@@ -285,8 +284,10 @@ class Rules:
             if topic not in self.topics or start <= bases[0]:
                 continue
             record = read_record(layout.topic_file(topic, layout.start_file_name(partition)))
-            for removal in self._list_removals(topic, record, start):
-                known = (*copied, *lost_before.get(key, ()))
+            if record and record.lifecycle_epoch != self.topics[topic].lifecycle_epoch:
+                record = None
+            known = (*copied, *lost_before.get(key, ()))
+            for removal in explain_start(record, start):
                 removed = [it for it in known if _overlaps(removal, it, last_offsets)]
                 if removal.cause == "lost" and not removed and removal.first >= bases[-1]:
                     # These records were written and lost between two updates.
@@ -296,15 +297,6 @@ class Rules:
                     if causes.get(log, "retention") == "retention" or removal.cause == "lost":
                         causes[log] = removal.cause
         return causes
-
-    def _list_removals(
-        self, topic: str, record: StartRecord | None, start: int
-    ) -> tuple[Removal, ...]:
-        definition = self._definitions[topic]
-        if record and record.lifecycle_epoch != definition.lifecycle_epoch:
-            record = None
-        is_exempt = never_loses_log_start(definition, internal=topic == layout.INTERNAL_TOPIC)
-        return explain_start(record, start, is_exempt=is_exempt)
 
     def _may_be_emptied(self, path: str) -> bool:
         """Compaction removes an emptied segment with its index, but only behind a compacted one."""

@@ -19,6 +19,7 @@ from backup.live.conftest import COMPACTING, wait_for_compaction
 from cursus import layout
 from cursus.backup.live import directory
 from cursus.backup.live.rules import RefusedError
+from cursus.backup.series import live_losses
 from cursus.backup.series.request import Request
 from cursus.cli import live_copy
 from cursus.cli.main import main
@@ -277,16 +278,15 @@ def test_a_copy_is_stale_only_after_twice_a_long_interval(shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("lost", "code"), [("*00.log", 1), ("*00.*", 0)])
-def test_the_nightly_run_shows_a_refusal_and_one_verdict(shop, lost, code):
-    """Without an earlier backup, only the copy knows of a whole segment that is gone."""
+@pytest.mark.parametrize("lost", ["*00.log", "*00.*"])
+def test_the_nightly_run_shows_a_refusal_and_one_verdict(shop, lost):
     link_into_series(shop)
     shop.stop()
     shop.run(f"rm logs/orders/{lost}")
     shop.start()
     shop.run(f"{UPDATE} live", allowed=(1,))
     (shop.root / "cursus.yaml").write_text(f"log_dir: {shop.logs}")
-    said = shop.run(f"{NIGHTLY} --config cursus.yaml", allowed=(code,))
+    said = shop.run(f"{NIGHTLY} --config cursus.yaml", allowed=(1,))
     assert re.search(r"warning: the live copy \S+ refuses .*: orders/\S+ is gone", said)
     (verdict,) = re.findall("inspect-db verdict .*", said)
     shop.stop()
@@ -313,7 +313,7 @@ def test_the_nightly_run_shows_a_refusal_and_one_verdict(shop, lost, code):
 )
 def test_a_copy_that_cannot_be_read_only_gives_a_warning(tmp_path, monkeypatch, script, warning):
     if "mkfifo" in script:
-        monkeypatch.setattr(live_copy, "HUNG_SECONDS", 0)
+        monkeypatch.setattr(live_losses, "HUNG_SECONDS", 0)
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
     lines = live_copy.check_copy_of_series(Request("logs", str(tmp_path)))
     if "mkfifo" in script:

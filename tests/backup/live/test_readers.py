@@ -211,8 +211,7 @@ def test_a_half_updated_side_is_not_read(shop):
 
 
 def test_the_directory_of_the_copy_leads_to_its_current_backup(shop):
-    said = shop.run("inspect-db verdict logs --fill-from live", allowed=(1,))
-    assert f"The log directory is {shop.backup}" in " ".join(said.split())
+    assert f"records with {shop.backup}," in shop.run("inspect-db verdict logs --fill-from live")
     shop.run("ln -s live link")
     for path in ("link", "live/current"):
         assert f"link to {shop.backup};" in shop.run(f"inspect-db verdict {path}", allowed=(1,))

@@ -504,7 +504,7 @@ def test_a_torn_start_record_is_left_out_until_the_broker_has_written_it_again(s
     require_copy_of_the_rest(shop, "orders")
     shop.start()
     shop.copy.update()
-    assert b'"cause":"unknown"' in (shop.backup / START).read_bytes()
+    assert b'"cause":"retention"' in (shop.backup / START).read_bytes()
 
 
 def test_a_segment_that_vanishes_with_its_start_record_is_kept_but_is_no_known_loss(shop):

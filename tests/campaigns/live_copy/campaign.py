@@ -158,6 +158,8 @@ class Seed:
             raise ViolationError(f"silent: the copy does not remember a loss: {error}")
         if self.is_damaged:
             return not error
+        if error and limits.excuses_refusal(self, error):
+            raise ExcusedError
         if error:
             raise ViolationError(f"{violation}: {error}")
         if missing := self.ledger.owed - self.held:
@@ -190,6 +192,7 @@ class Seed:
                 raise ViolationError(f"lost: the copy has given up {ledger.describe(lost)}")
             raise ExcusedError
         if not error:
+            del self.work.id_periods[:-1]
             self.positions = {it: at for it, at in self.positions.items() if it in ledger.positions}
         if not error or isinstance(error, RefusedError):
             self.work.compacted.clear()

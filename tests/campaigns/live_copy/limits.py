@@ -15,6 +15,7 @@ class Limit(Exemption):
     VANISHED_SEGMENTS = "records are lost, in closed segments that compaction could have emptied"
     CUT_BEFORE_COMPACTION = "records are lost, at the end of a segment that was then compacted"
     REWRITTEN_BEFORE_LOSS = "a file is put back in vain, because the copy had an earlier form of it"
+    MISSED_EXPIRY = "an update refuses, because it has missed a run with a shorter life of IDs"
     OLDER_TOPIC = "records are lost, by an older topic directory beside a changed manifest"
 
 
@@ -29,6 +30,14 @@ def excuses_lasting_refusal(accident, error) -> bool:
     paths = getattr(error, "reasons", {}).keys() & accident.before.keys() & accident.copied.keys()
     return Limit.REWRITTEN_BEFORE_LOSS.applies(
         any(not accident.before[it][0].startswith(accident.copied[it][0]) for it in paths)
+    )
+
+
+def excuses_refusal(seed, error) -> bool:
+    """Has a run between two updates had a shorter period for IDs than the runs of both?"""
+    periods = seed.work.id_periods
+    return Limit.MISSED_EXPIRY.applies(
+        "has lost transactions" in str(error) and min(periods) < min(periods[0], periods[-1])
     )
 
 

@@ -69,6 +69,8 @@ class Work:
         self.rng, self.broker, self.ledger, self._numbers = rng, broker, ledger, count()
         #: The topics that were compacted. The campaign clears this.
         self.compacted = set()
+        #: The life of transactional IDs in each run, from that of the last update on.
+        self.id_periods = []
         #: The arguments of ``_acknowledge`` for a send that has not returned.
         self._in_flight = None
 
@@ -274,6 +276,7 @@ class Work:
     def start(self):
         if not self.broker.start():
             raise NoStartError(self.broker.refusal)
+        self.id_periods.append(self.broker.config["transactional_id_expiration_ms"])
         return "start"
 
     def restart(self):

@@ -238,12 +238,13 @@ def test_only_the_start_record_says_why_first_segments_are_gone(world):
     check([(0, 9, "retention"), *lost, (20, 29, "retention")], lost)
     with inspect_db.open(path) as database:
         assert database.sql(
-            "select cause, exceeded_limit, removed_at > '2' from removals"
+            "select cause, exceeded_limit, removed_at < '2999-01-01' from removals"
         ).rows == [
             ("retention", "retention_bytes=70000", 1),
             ("accepted_loss", None, 1),
             ("retention", "retention_bytes=30000", 1),
         ]
+        assert "(retention, accepted loss)" in database.sql("select * from records").notes[0]
     assert "accepted loss" in Site({"a": path}).page("/-/cursus/a/topic/orders/0")
     record.unlink()
     check([(0, 29, "removed")], [])

@@ -1,19 +1,22 @@
 -- Of the topics in `candidates`, which the including file defines: those whose earlier records were
--- removed, with the causes. Known losses have a note of their own. An orphan is usually a copy of a
--- topic, so its truncation counts only if it was asked about. Orphans come last.
+-- removed, with the causes. A loss that nobody has accepted has a note of its own. An orphan is
+-- usually a copy of a topic, so its truncation counts only if it was asked about. Orphans come last.
 select topic, rtrim(
-    iif(truncated, 'truncation, ', '') || iif(expired, 'retention, ', '')
-    || iif(unexplained, 'unknown cause, ', '') || iif(compacted, 'compaction', ''), ', '
+    iif(truncated, 'truncation, ', '') || removed || iif(compacted, 'compaction', ''), ', '
 ) as causes
 from (
     select topic, declared,
         coalesce(lifecycle_epoch, iif(declared is null or topic = :topic, marker_epoch, 1)) > 1
             as truncated,
-        topic in (select topic from "{schema}".removals where cause = 'retention') as expired,
-        topic in (select topic from "{schema}".removals where cause = 'unknown') as unexplained,
+        (
+            select iif(max(cause = 'retention'), 'retention, ', '')
+                || iif(max(cause = 'accepted_loss'), 'accepted loss, ', '')
+                || iif(max(cause = 'unknown'), 'unknown cause, ', '')
+            from "{schema}".removals where topic = t.topic
+        ) as removed,
         topic in (select topic from "{schema}".segments where compacted) as compacted
     from candidates as t
     where :topic is null or topic = :topic
 )
-where truncated or expired or unexplained or compacted
+where causes <> ''
 order by declared is 0, topic

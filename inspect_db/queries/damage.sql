@@ -5,7 +5,8 @@
 --   its file, so no broker reads it, but `inspect-db dump` shows it. A `damaged` record cannot be
 --   decoded. A `corrupt` record does not match its checksum, so a broker does not serve it.
 --   Damaged and unreachable records at the end of a log may never have been acknowledged.
---   Lost first segments are `missing` too. The table `removals` has all that precedes a log's start.
+--   Lost first segments are `missing` too, until an operator makes them an `accepted_loss`. That is
+--   no longer a problem, so it comes from the table `removals`, and is not in the table `damage`.
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,
@@ -14,7 +15,13 @@ select
     first_offset,
     last_offset,
     records
-from damage
+from (
+    select topic, partition, kind, first_offset, last_offset, records from damage
+    union all
+    select topic, partition, cause, first_offset, last_offset, last_offset - first_offset + 1
+    from removals
+    where cause = 'accepted_loss'
+)
 where :topic is null
    or topic = :topic
 order by topic, partition, first_offset

@@ -162,11 +162,7 @@ def compute_log_offsets(
         logs.readable_prefixes.update((item.scan.segment.path, item.readable) for item in live)
         logs.offsets[key] = analyse_offsets(
             live,
-            lost=[
-                (it.first, it.end - 1)
-                for it in _list_removals(plan, log)
-                if it.cause in {"lost", "accepted_loss"}
-            ],
+            lost=[(it.first, it.end - 1) for it in _list_removals(plan, log) if it.cause == "lost"],
             hwm=hwm.written,
             changed=_list_changed_offsets(evidence, log),
         )

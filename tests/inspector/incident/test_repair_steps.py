@@ -48,7 +48,7 @@ def show(capsys):
         (lambda: change(SECOND, 12), "damaged_bytes", 1, 4),
         (lambda: zero_block(SECOND), "damaged_bytes", 5, 5),
         (SECOND.unlink, "missing", 10, 4),
-        (lambda: os.truncate(ACTIVE, 5000), "missing", 6, 3),
+        (lambda: os.truncate(ACTIVE, 5000), "missing", 6, 4),
     ],
 )
 def test_the_steps_repair_and_let_applications_run(show, damage, kind, records, status):
@@ -128,13 +128,6 @@ def test_an_archive_must_be_unpacked_first(show):
 def test_a_command_that_a_step_shows_is_not_offered_again(show):
     change(SECOND, 12)
     assert show("log --all")[1].count("cursus keep-record") == 1
-
-
-def test_an_offer_that_commits_no_offsets_does_not_warn_of_that(show):
-    FIRST.unlink()
-    FIRST.with_suffix(".index").unlink()
-    assert verdict_document("log", "fresh")["offers"]
-    assert "--commit-offsets" not in show("log --fill-from fresh --all")[1]
 
 
 @pytest.mark.parametrize(

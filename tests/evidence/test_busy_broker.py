@@ -239,7 +239,7 @@ def test_a_real_conflict_is_reported_beside_other_commits(logs, storage):
     retired.commit()
     retired.append("aborted")
     with during_each_listing(logs / layout.INTERNAL_TOPIC, Worker(storage).work):
-        assert summarize(verdict_document(logs)) == ("starts_clean", True, {CONFLICT})
+        assert summarize(verdict_document(logs)) == ("starts_with_damage", True, {CONFLICT})
 
 
 def test_short_lived_topics_hide_no_sign_of_loss(logs, storage, monkeypatch):

@@ -121,7 +121,7 @@ def test_a_start_on_the_parent_does_not_hide_the_log_directory(tmp_path, capsys,
         (tmp_path / place / layout.MANIFEST).unlink()
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         assert runtime.storage is not None
-    assert run(["verdict", str(tmp_path)]) == 0
+    assert run(["verdict", str(tmp_path)]) == 4
     message = " ".join(capsys.readouterr().out.split())
     assert message.startswith("STARTS, BUT DATA MAY BE MISSING")
     assert f"{place}/ is a log directory" in message

@@ -152,7 +152,8 @@ def the_first_page_says_what_the_case_expects(name: str) -> None:
     word = {"starts": "starts_clean"}.get(broker["effect"], broker["effect"])
     if word == "undetermined" and os.geteuid() == 0:
         return  # this account may read everything
-    if case(name)["inspector"]["facts"].get("headline") == "STARTS, BUT DATA MAY BE MISSING":
+    headline = case(name)["inspector"]["facts"].get("headline", "")
+    if headline in {"STARTS, BUT DATA MAY BE MISSING", "STARTS WITH DAMAGE"}:
         word = "starts_with_damage"
     assert document["build"]["verdict"] == word
     if broker["effect"] == "refuses":

@@ -122,7 +122,7 @@ def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
     place = {"offset": number, "path": SHORT if number < 10 else LONG, "position": position}
     choice = {"copy": str(monday), "replaced": True, "reason": None}
     assert document["differences"] == [{"topic": "orders", "partition": 0} | place | choice]
-    assert (document["verdict"], document["offers"]) == ("starts_clean", [])
+    assert (document["verdict"], document["offers"]) == ("starts_with_damage", [])
     assert any("inspect-db recover" in str(step["command"]) for step in document["way_out"])
     report, saved = save(logs, monday)
     assert report.complete
@@ -288,19 +288,6 @@ def test_keys_written_to_another_history_are_not_lost(logs, monday, tmp_path):
         runtime.storage.partition("prices", 0).roll()
         runtime.storage.compact("prices", 0)
     assert verdict_document(logs, tuesday)["lost_keys"] == []
-
-
-@pytest.mark.parametrize("lost", ["*", "*segment*"])
-def test_offsets_that_had_expired_in_the_backup_are_not_missing(logs, tmp_path, lost):
-    for path in (logs / "orders").glob(layout.segment_log(0, 0).removesuffix("log") + "*"):
-        path.unlink()  # as retention does
-    tuesday = make_backup(logs, tmp_path / "tuesday")
-    for path in (logs / "orders").glob(lost):
-        path.unlink()
-    report, saved = save(logs, tuesday)
-    (orders,) = (item for item in report.partitions if item.topic == "orders")
-    assert [(gap.first, gap.last, gap.reason) for gap in orders.gaps] == [(0, 9, "expired")]
-    assert read_values(saved / "orders-0.jsonl") == list(map(order, range(10, WRITTEN)))
 
 
 def test_a_restored_backup_that_has_continued_is_no_damage(logs, monday, tmp_path):

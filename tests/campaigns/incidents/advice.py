@@ -97,6 +97,8 @@ def check_seed(result, show=False, only=WEIGHTS, checksums=False):
         operator.commits_offsets = Random(f"commits {result.seed}").random() < 0.75
         counts["with --commit-offsets"] += operator.commits_offsets
         yield from _check(scenario, operator, counts)
+        if isinstance(scenario, retention.RetentionScenario) and scenario.lost_head:
+            yield from retention.the_advice_ends_the_alarm(operator, counts)
         yield from repair_invariants.a_fresh_copy_undoes_the_damage(
             scenario, Path(name, "repair"), counts
         )

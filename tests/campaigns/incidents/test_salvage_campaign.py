@@ -57,13 +57,22 @@ def test_a_backup_fills_the_gap_on_which_the_application_has_run():
 
 
 def test_the_restarted_application_registers_its_lost_groups_again():
-    class LostGroups(restarts.RestartScenario):
-        def choose(self, weights):
-            super().choose(weights)
-            return ["lose_offsets"]
+    groups = []
 
-    scenario = LostGroups(10, advice.history(0, False, False))
-    assert b'"group":"mail"' in scenario.traces.log("__consumer_offsets")
+    class LostGroup(restarts.RestartScenario):
+        def _run_application(self, storage):
+            storage.delete_group("mail")
+            super()._run_application(storage)
+            groups.extend(storage.groups)
+
+    LostGroup(500_020, advice.history(20_000, False, False))
+    assert "mail" in groups
+
+
+@pytest.mark.full_size
+def test_a_lost_head_stays_a_loss_after_a_purge_and_a_live_copy_has_its_records():
+    counts, broken = advice.run([17])
+    assert (counts["with mixed retention: lost heads"], broken) == (1, [])
 
 
 @pytest.mark.full_size

@@ -140,7 +140,9 @@ def test_the_steps_end_the_alarm_and_bring_back_no_expired_record(logs, backup, 
         EVENTS[event](logs)
     steps = verdict_document(logs, backup)["way_out"]
     # The step that restores the offsets needs a running broker.
-    steps = [it for it in steps if not (it["owner"] or it["text"].startswith("Decide"))]
+    steps = [
+        it for it in steps if not (it["owner"] or it["text"].startswith("Decide whether to keep"))
+    ]
     follow({"way_out": steps})
     assert save(logs)[1] == RIDES[HISTORIES[history_name][1] :]
     assert verdict_document(logs)["verdict"] == "starts_clean"

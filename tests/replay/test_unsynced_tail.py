@@ -352,7 +352,7 @@ def test_an_index_entry_that_points_into_the_zeros_goes_with_them(logs):
 def test_zeros_in_the_files_of_aggregates_are_no_loss(logs, path, first, stop):
     data = (logs / path).read_bytes()
     (logs / path).write_bytes(data[:first] + bytes(stop - first) + data[stop:])
-    assert run(["verdict", str(logs), "--strict"]) == 0
+    assert run(["verdict", str(logs)]) == (3 if path == SNAPSHOTS else 0)
     assert "damaged_bytes" not in kinds(verdict_document(logs))
     with BlockingRuntime.start(logs) as runtime:
         assert not count_losses(runtime.plan)

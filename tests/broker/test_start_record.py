@@ -72,7 +72,7 @@ def test_the_record_begins_with_the_first_roll_and_merges_passes_with_one_limit(
         assert read_stored(tmp_path) == []
         expire(storage, tmp_path, 0)
         expire(storage, tmp_path, 10)
-        storage.create_topic("t", {"retention_bytes": 1})
+        storage.alter_topic("t", {"retention_bytes": 1})
         storage.retain("t", 0)
     assert list(tmp_path.rglob("*.start*")) == [tmp_path / RECORD]
     assert [(it.end, it.limit) for it in plan_of(tmp_path).partitions["t", 0].log.removals] == [
@@ -200,7 +200,7 @@ def test_an_embedded_log_records_a_gap_too(tmp_path):
 @pytest.mark.parametrize("lost", [None, "log", "[il]*[xg]"], ids=["no loss", "log", "index too"])
 def test_compaction_neither_looks_like_a_loss_nor_hides_one(tmp_path, lost, restarts):
     def purge(storage):
-        storage.create_topic("t", {"retention_bytes": 1})
+        storage.alter_topic("t", {"retention_bytes": 1})
         storage.retain("t", 0)
 
     with run(tmp_path) as storage:
@@ -306,5 +306,5 @@ def test_a_reader_opens_the_record_after_the_logs(tmp_path, monkeypatch):
         monkeypatch.setattr(listing, "open_preserving_atime", open_beside_retention)
         monkeypatch.setattr(listing, "_MAX_RELISTINGS", 0)
         monkeypatch.setattr(listing._Walk, "catch_up", lambda _, __, it: it.outdated.clear())
-        with LogDirectory.at(tmp_path) as directory:
+        with LogDirectory.at(str(tmp_path)) as directory:
             assert list_causes(plan(directory)) == [(0, 10, "retention")]

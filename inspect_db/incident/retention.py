@@ -85,9 +85,10 @@ def _read_defaults(settings: Mapping[str, Any]) -> LogSettings:
 def find_expiring_topics(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> list[str]:
     """Return the topics that would lose records to retention, if a broker ran on this directory."""
     defaults, now_ns = _read_defaults(settings), time.time_ns()
+    definitions = plan.manifest.by_name
     topics = set()
     for (topic, _), partition in plan.partitions.items():
-        if partition.log.record_count and (definition := plan.manifest.by_name.get(topic)):
+        if partition.log.record_count and (definition := definitions.get(topic)):
             entries = filter(None, (evidence.get(it.segment.path) for it in partition.log.segments))
             segments = [Segment(it.size, it.mtime_ns) for it in entries]
             segments.append(Segment(0, now_ns))  # the broker may close the last one at once

@@ -352,9 +352,10 @@ def build_accept_loss_step(
 
 def ask_about_older_broker(plan: Plan) -> Iterator[PlannedStep]:
     """Yield the other explanation for a log that begins later than its start record says."""
+    definitions = plan.manifest.by_name
     for partition in plan.partitions.values():
         log = partition.log
-        definition = plan.manifest.by_name.get(log.topic)
+        definition = definitions.get(log.topic)
         is_late = log.start_record is not None and log.start_record.start < log.log_start
         if is_late and not never_loses_log_start(definition, internal=log.internal):
             yield PlannedStep(

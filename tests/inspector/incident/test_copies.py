@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import json
 import os
+import re
 import shutil
 import time
 
@@ -139,11 +140,12 @@ def test_the_steps_end_the_alarm_and_bring_back_no_expired_record(logs, backup, 
     for event in history_name.split(", "):
         EVENTS[event](logs)
     steps = verdict_document(logs, backup)["way_out"]
+    # Only a person may accept a loss, so that command is a part of its step's text.
+    text = " ".join(it["text"] for it in steps)
+    accepting = re.findall("`(cursus repair [^`]*--accept-loss[^`]*)`", text)
     # The step that restores the offsets needs a running broker.
-    steps = [
-        it for it in steps if not (it["owner"] or it["text"].startswith("Decide whether to keep"))
-    ]
-    follow({"way_out": steps})
+    commands = [*accepting, *(it["command"] for it in steps if not it["owner"])]
+    follow({"way_out": [{"command": it} for it in commands]})
     assert save(logs)[1] == RIDES[HISTORIES[history_name][1] :]
     assert verdict_document(logs)["verdict"] == "starts_clean"
 

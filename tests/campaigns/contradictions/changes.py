@@ -47,6 +47,8 @@ def find_unexplained_changes(
     for path in sorted(find_changed_paths(before, after) - announced.keys()):
         if path.endswith(".crc") and f"{path.removesuffix('.crc')}.log" in announced:
             continue  # checksums follow their log, and are no part of the plan
+        if path.endswith(".start") and path in after:
+            continue  # a start record only informs, so writing it is no repair
         is_folder = before.get(path) is None and after.get(path) is None
         if not (is_folder and any(f"{folder}/".startswith(f"{path}/") for folder in folders)):
             wrong.append(f"{path} changed, and no action says so")

@@ -333,7 +333,7 @@ def test_a_group_that_retention_has_overtaken_is_told_exactly(logs):
 @pytest.mark.parametrize("command", ["verdict", "recover -o new", "salvage -o new"])
 def test_a_pattern_after_fill_from_gets_the_right_form(logs, backup, command, capsys):
     assert run([*command.split(), str(logs), "--fill-from", str(backup), str(backup)]) in {1, 2}
-    assert "--fill-from FIRST --fill-from SECOND" in " ".join(capsys.readouterr().err.split())
+    assert "the directory of the backups, or repeat" in " ".join(capsys.readouterr().err.split())
 
 
 def make_newer_and_empty(logs):

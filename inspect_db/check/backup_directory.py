@@ -37,7 +37,7 @@ def is_configured(path: str, settings: Mapping[str, Any]) -> bool:
     try:  # a second mount gives a directory another name
         return log_dir is not None and os.path.samefile(log_dir, path)
     except OSError:
-        return os.path.realpath(settings["log_dir"]) == os.path.realpath(path)
+        return os.path.realpath(str(log_dir)) == os.path.realpath(path)
 
 
 def _is_sealed(path: str) -> bool:

@@ -430,7 +430,7 @@ def _has_expired(side: Side, topic: str, partition: int, offsets: Offsets) -> bo
     if not offsets.count:
         return False
     bounds = map(to_sql_number, (offsets.ranges[0][0], offsets.last))
-    return next(side.query(_ALL_EXPIRED, to_sql_name(topic), partition, *bounds))[0] == 1
+    return bool(next(side.query(_ALL_EXPIRED, to_sql_name(topic), partition, *bounds))[0])
 
 
 def _describe_outcome(

@@ -82,9 +82,9 @@ def accept_lost_start(disk: Durable, plan: Plan, key: PartitionKey) -> None:
     # What is left of the lost segments would keep up the alarm. Until the record is written, it
     # still shows the loss, so the same command can finish after an interruption.
     for name in os.listdir(folder):
-        file = layout.classify((key[0], name), directory=False)
-        is_before_log = file.partition == key[1] and (file.base or 0) < log.log_start
-        if file.kind in _REMNANTS and is_before_log:
+        parsed = layout.classify((key[0], name), directory=False)
+        is_before_log = parsed.partition == key[1] and (parsed.base or 0) < log.log_start
+        if parsed.kind in _REMNANTS and is_before_log:
             disk.unlink(os.path.join(folder, name))
     trees.sync_folders(disk, folder)
     removals = tuple(

@@ -6,13 +6,16 @@ the evidence could not fill is then a view that fails with an explanation
 the end.
 """
 
+import json
 from contextlib import closing
 from dataclasses import replace
 
 import apsw
 
 from cursus.catalogue import FINDINGS
-from inspect_db.check.judgement import complete_stored_verdict
+from cursus.catalogue.findings import finding
+from cursus.replay.losses import find_signs_of_loss
+from cursus.replay.verdicts import with_possible_loss
 from inspect_db.migrations import SCHEMA_VERSION, SCRIPTS
 from inspect_db.migrations.names import Definition, list_columns, list_definitions, read_script
 from inspect_db.migrations.user_objects import UserObjects
@@ -41,7 +44,7 @@ def write_migrated(original: apsw.Connection, target: str) -> list[str]:
         copy.pragma("writable_schema", True)
         user_objects = UserObjects(copy, current)
         _migrate(copy, current, user_objects)
-        complete_stored_verdict(copy)  # before schema 15, a possible loss did not count
+        _count_possible_loss(copy)
         with copy:
             user_objects.keep_lost_columns(original)
             user_objects.restore()
@@ -71,6 +74,23 @@ def _migrate(copy: apsw.Connection, current: apsw.Connection, user_objects: User
         restrict(copy, replace(coverage, tables=tables))
     if is_unrecorded(copy, "staged records"):
         replace_with_failing_view(copy, "staged_records", str(why_no_staged_records(copy)))
+
+
+def _count_possible_loss(copy: apsw.Connection) -> None:
+    """Before schema 15, the stored verdict said only what a broker notices at startup."""
+    verdict = copy.execute("select verdict from build").get
+    if with_possible_loss(verdict) == verdict:
+        return
+    rows = copy.execute("select code, detail from findings").fetchall()
+    findings = [
+        replace(finding(str(code), ""), detail=json.loads(str(detail)))
+        for code, detail in rows
+        if code in FINDINGS
+    ]
+    is_assessed = not is_unrecorded(copy, "assessment")
+    has_impact = is_assessed and copy.execute("select exists (select 1 from impact)").get
+    if has_impact or find_signs_of_loss(findings):
+        copy.execute("update build set verdict = ?", (with_possible_loss(verdict),))
 
 
 def _update_statistics(copy: apsw.Connection) -> None:

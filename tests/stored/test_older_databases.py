@@ -138,6 +138,12 @@ def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
     assert [*path.parent.iterdir(), *tmp_path.iterdir()] == [path]
 
 
+@pytest.mark.parametrize("schema", [SCHEMAS[0], SCHEMAS[-1]])
+def test_a_possible_loss_that_was_stored_as_clean_is_damage(schema):
+    with inspect_db.open(stored_database(schema, OLDER)) as database:
+        assert database.sql("select verdict from build").rows == [("starts_with_damage",)]
+
+
 @pytest.mark.parametrize("schema", SLOW_IF_IN_BETWEEN)
 def test_python_reads_its_verdict_and_attaches_it(schema):
     path = str(stored_database(schema, OLDER))

@@ -116,7 +116,7 @@ def open_backups(
                 backup = replace(
                     stack.enter_context(open_backup(path)),
                     confirmed_topics=frozenset(same_topics),
-                    is_of_series=copy.series is not None,
+                    is_of_series=bool(copy.series or copy.member or copy.is_live),
                 )
                 opened[copy] = Comparison(evidence, plan, backup)
 

@@ -247,17 +247,16 @@ class Comparison:
         """
         if not self.backup.is_of_series or self._evidence.get(layout.RESTORE_HISTORY):
             return False
-        partitions = self.plan.partitions.values()
-        # A recovery or retention explains why no record is the same.
-        if any(it.log.log_start or RESTORE_PRODUCER in it.producers.from_log for it in partitions):
-            return False
         logs = [it for it in self._evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
-        return (
-            bool(logs)
-            and all(it.mtime_ns >= self.backup.changed_ns for it in logs)
-            and any(it.log.record_count for it in self.backup.plan.partitions.values())
-            and not any(map(self.shares_records, self.backup_partitions))
-        )
+        if not logs or any(it.mtime_ns < self.backup.changed_ns for it in logs):
+            return False
+        # A copy has new times too, and a recovery or retention can have changed all its records.
+        if any(RESTORE_PRODUCER in it.producers.from_log for it in self.plan.partitions.values()):
+            return False
+        used = {key[0] for key, it in self.backup.plan.partitions.items() if it.log.record_count}
+        if all(map(self.has_expired_past_backup, used)):
+            return False
+        return not any(map(self.shares_records, self.backup_partitions))
 
     def _may_have_other_groups(self) -> bool:
         """May the backup's ``__consumer_offsets`` come from another history?"""

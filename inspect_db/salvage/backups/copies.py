@@ -50,7 +50,7 @@ class Backup:
     topic: str | None = None
     #: The topics that nobody has deleted since this backup, according to ``--same-topic``.
     confirmed_topics: frozenset[str] = frozenset()
-    #: It was found in a series, so it is known to be a copy of this broker.
+    #: It is a nightly backup or a live copy, so it counts as a copy of this broker.
     is_of_series: bool = False
 
     @property

@@ -156,6 +156,16 @@ def test_a_salvage_uses_the_series_and_says_so(inspect, option, status):
     )
 
 
+@pytest.mark.parametrize("option", ["", "--no-backups"])
+def test_a_clean_bootstrap_saves_what_only_the_series_has(inspect, option):
+    add_night(1)
+    change(FIRST, 3)
+    _, output, _ = inspect(f"bootstrap-plan {CONFIGURED} --json {option}")
+    follow({"way_out": json.loads(output)["route"][1:2]})
+    saved = b"".join(it.read_bytes() for it in Path().glob("log-saved/*.jsonl"))
+    assert sum(make_value(it) in saved for it in range(30)) == (29 if option else 30)
+
+
 def test_other_backups_are_read_only_for_what_the_first_ones_lack(judge):
     add_night(1, source="old")
     good = add_night(2, source="old")
@@ -285,6 +295,34 @@ def test_the_steps_bring_a_lost_volume_back(judge, inspect, state, has_group):
     if state == "written":
         saved = (it.read_bytes() for it in Path().glob("*new-records/*.jsonl"))
         assert make_value(77) in b"".join(saved)
+
+
+def test_retention_on_the_wrong_volume_does_not_hide_the_loss(judge):
+    fill_anew(has_group=False)
+    add_night(1)
+    shutil.rmtree("log")
+    with open_storage() as storage:
+        storage.create_topic("orders", {"partitions": 1, "retention_bytes": 1})
+        send(storage, [77])
+        storage.partition("orders", 0).roll()
+        send(storage, [78])
+        storage.partition("orders", 0).apply_retention()
+    assert not FIRST.exists()
+    assert judge()[0] == 4
+
+
+def test_a_nightly_run_fails_on_the_wrong_volume_without_any_group(judge):
+    fill_anew(has_group=False)
+    first = add_night(1)
+    shutil.rmtree("log")
+    with open_storage() as storage:
+        storage.create_topic("orders", {"partitions": 1})
+        send(storage, [77])
+    words = ["backup", "--log-dir=log", "--series=series", "--keep=1"]
+    result = CliRunner().invoke(main, words, catch_exceptions=False)
+    assert result.exit_code, result.output
+    assert "empty volume" in " ".join(result.output.split())
+    assert (count_orders(range(30), first), judge()[0]) == (30, 4)
 
 
 def test_a_lost_volume_gets_the_records_of_a_suspect_backup_too(judge):

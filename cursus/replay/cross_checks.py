@@ -47,8 +47,8 @@ def report_shortened_logs(logs: Iterable[CheckedLog]) -> Iterator[Finding]:
         yield finding(
             "early_transactions_unchecked",
             topics[0],
-            message=f"the oldest records of {format_names(topics)} are gone, usually because of "
-            "retention, so transactions that wrote them may be incomplete",
+            message=f"the oldest records of {format_names(topics)} are gone, so transactions that "
+            "wrote them may be incomplete",
         )
 
 

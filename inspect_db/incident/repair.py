@@ -16,18 +16,15 @@ from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.bad_blocks import read_with_zeros
-from cursus.evidence.repair.lost_records import ScannedLogs, has_checked_damage, list_suspects
+from cursus.evidence.repair.lost_records import ScannedLogs
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS, Repair, check_repair, find_originals
 from cursus.formats.recovery.salvage_report import Difference, PassedRange
 from cursus.replay.changed_records import find_changed_frames
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import select_damage
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from cursus.replay.suspects import StoragePart, find_involved_parts, have_common_part
-from cursus.replay.unmatched_segments import select_unmatched_segments
 from inspect_db.bootstrap.steps import find_unused_paths
 from inspect_db.check.assessment import Impact, Incident, Kind, Offer
 from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
@@ -85,32 +82,6 @@ def ask_to_unpack(repair: Repair, backups: Sequence[Backup]) -> PlannedStep | No
         "Run `inspect-db verdict` again with the unpacked directory as `--fill-from` before you "
         "continue.",
     )
-
-
-def _may_a_copy_help(evidence: Evidence, plan: Plan, context: CommandContext) -> bool:
-    """Is all damage in partitions whose logs have lost records with checksums?"""
-    scanned = ScannedLogs.of(plan)
-    if not context.may_repair or plan.topics.undeclared:
-        return False
-    if select_unmatched_segments(evidence, *scanned):
-        return False
-    suspects = {
-        StoragePart(it.ref.topic, it.ref.partition)
-        for it in list_suspects(evidence, scanned)
-        if has_checked_damage(evidence, it)
-    }
-    damage = select_damage(plan.findings)
-    return bool(damage) and all(
-        have_common_part(find_involved_parts([it], plan), suspects) for it in damage
-    )
-
-
-def suggest_backup(evidence: Evidence, plan: Plan, context: CommandContext) -> PlannedStep | None:
-    """Return the search for a backup, if there is none and one may allow a repair."""
-    if context.fill_from or not _may_a_copy_help(evidence, plan, context):
-        return None
-    action = "Look for a backup, which may allow a repair that keeps all offsets."
-    return replace(way_out.SUGGEST_BACKUP, action=action)
 
 
 # -- the assessment ----------------------------------------------------------------------

@@ -84,21 +84,14 @@ def _assess(
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
 ) -> Judgement:
-    assessment, offers, is_behind, scrub = verdict.assess_safely(
+    result = verdict.assess_safely(
         evidence, plan, config, settings, fill_from, is_only_a_check=True
     )
-    return replace(
-        Judgement.of(plan),
-        assessment=assessment,
-        offers=offers,
-        behind_copy=is_behind,
-        scrub=_drop_faults_of_backups(scrub),
-    )
+    return replace(result, scrub=_drop_faults_of_backups(result.scrub))
 
 
 def _to_json(result: Judgement) -> dict[str, Any]:
     return verdict.verdict_json(result) | {
-        "startup_verdict": result.startup_verdict,
         "behind_backup": result.behind_copy,
         "removed_topics": result.scrub.removed_topics,
         "verified_backups": result.scrub.verified_backups,

@@ -135,22 +135,24 @@ def check_and_assess(
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
+    settings = settings or {}
     while True:
         with (
             freeze_copies(fill_from, is_archive) as has_changed,
             open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan),
         ):
-            restoring.refuse_configured_live_copy(evidence.location, settings or {})
+            restoring.refuse_configured_live_copy(evidence.location, settings)
             if is_incremental(plan):
                 return Judgement.of(plan)  # files are missing from the archive, not from the broker
             try:
-                judgement = assess_plan(
+                judgement = assess_safely(
                     evidence,
                     plan,
                     config,
-                    settings=settings or {},
-                    fill_from=fill_from,
-                    config_file=config_file,
+                    settings,
+                    fill_from,
+                    config_file,
+                    is_from_archive=evidence.location.is_copy,
                     same_topics=same_topics,
                     no_backups=no_backups,
                 )
@@ -158,34 +160,21 @@ def check_and_assess(
                 if not has_changed():
                     raise
             else:
+                judgement = _add_warnings(judgement, evidence, plan, settings, config_file)
                 # A nightly run may have deleted a backup while it was read, or renamed it.
                 if not (judgement.offers or judgement.data_may_be_missing) or not has_changed():
                     return judgement
 
 
-def assess_plan(
+def _add_warnings(
+    judgement: Judgement,
     evidence: LogDirectory,
     plan: Plan,
-    config: StartupConfig | None,
-    *,
     settings: Mapping[str, Any],
-    fill_from: Sequence[str],
-    config_file: str | None = None,
-    same_topics: Sequence[str] = (),
-    no_backups: bool = False,
+    config_file: str | None,
 ) -> Judgement:
-    """Add the assessment, the scrub and the offers to the result of a startup check."""
-    assessment, offers, behind_backup, scrub = assess_safely(
-        evidence,
-        plan,
-        config,
-        settings,
-        fill_from,
-        config_file,
-        is_from_archive=evidence.location.is_copy,
-        same_topics=same_topics,
-        no_backups=no_backups,
-    )
+    """Add the coverage of checksums, and the warnings about retention, the host and a backup."""
+    assessment, offers = judgement.assessment or Assessment(), judgement.offers
     # Warn of groups that retention has overtaken, unless other advice covers lost records.
     if not (assessment.impact or offers):
         offers = tuple(retention.warn_of_overtaken_groups(plan))
@@ -195,9 +184,8 @@ def assess_plan(
         host_offers = list(host_checks.check_host(evidence, plan, settings, config_file))
         # If wrong permissions hid files, the conclusions above are void.
         if denial := host_checks.explain_denial(plan, assessment, host_offers):
-            assessment = denial
+            judgement = replace(judgement, assessment=denial, behind_copy=False)
             offers = ()
-            behind_backup = False
         # A segment is overdue if retention will delete it soon after the broker starts.
         offers = (
             *host_offers,
@@ -206,38 +194,22 @@ def assess_plan(
         )
     scans = [scan for item in plan.partitions.values() for scan in item.log.segments]
     judgement = replace(
-        Judgement.of(plan),
+        judgement,
         checked_records=sum(it.checked_records for it in scans),
         unchecked_records=sum(it.unchecked_records for it in scans),
-        assessment=assessment,
         offers=offers,
-        behind_copy=behind_backup,
-        scrub=scrub,
     )
-    judgement = restoring.add_notice(judgement, evidence.location, plan, settings, config_file)
-    return _drop_requests_for_backups(judgement) if fill_from else judgement
-
-
-def _drop_requests_for_backups(judgement: Judgement) -> Judgement:
-    """Remove the advice to pass a backup, because the user has passed one."""
-
-    def revise(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-        return tuple(map(causes.drop_request_for_backup, findings))
-
-    return replace(
-        judgement,
-        steps=tuple(replace(step, findings=revise(step.findings)) for step in judgement.steps),
-        findings=revise(judgement.findings),
-    )
+    return restoring.add_notice(judgement, evidence.location, plan, settings, config_file)
 
 
 def compute_assessment(
     evidence: LogDirectory, plan: Plan, config: StartupConfig | None
 ) -> Assessment:
     """Return the incidents, impact and recovery steps. If nothing has happened, no log is read."""
-    result, *_ = assess_safely(
+    judgement = assess_safely(
         evidence, plan, config, settings={}, fill_from=(), is_from_archive=evidence.location.is_copy
     )
+    result = judgement.assessment or Assessment()
     return restoring.drop_start_of_backup(result, evidence.location, plan, settings={})
 
 
@@ -253,20 +225,20 @@ def assess_safely(
     same_topics: Sequence[str] = (),
     no_backups: bool = False,
     is_only_a_check: bool = False,
-) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
-    """Return the assessment, the optional steps, whether a backup has more data, and the scrub.
+) -> Judgement:
+    """Return the result of the startup check, with its assessment, optional steps and scrub.
 
     A bug in the assessment becomes an incident, not an error.
     """
+    judgement = Judgement.of(plan)
     try:
         if not (
             fill_from
-            or same_topics
             or causes.find_incidents(plan, renames=())
             or conflicts.find_conflict_copies(evidence)
             or (plan.in_use and list_deleted_files(plan.log_dir))
         ):
-            return Assessment(), (), False, Scrub()
+            return replace(judgement, assessment=Assessment())
         context = CommandContext(
             plan.log_dir,
             settings,
@@ -279,7 +251,13 @@ def assess_safely(
         )
         with stage("computing the impact"), explain_thread_limit(Failure):
             result = assess(evidence, plan, config, context)
-        return result.assessment, result.offers, result.is_behind_backup, result.scrub or Scrub()
+        return replace(
+            judgement,
+            assessment=result.assessment,
+            offers=result.offers,
+            behind_copy=result.is_behind_backup,
+            scrub=result.scrub or Scrub(),
+        )
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
@@ -291,7 +269,7 @@ def assess_safely(
         )
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
         incident = Incident("unknown", f"{message}. Please report it.")
-        return Assessment((incident,), (unknown,), (), NOT_EXAMINED), (), False, Scrub()
+        return replace(judgement, assessment=Assessment((incident,), (unknown,), (), NOT_EXAMINED))
 
 
 # -- JSON ----------------------------------------------------------------------------

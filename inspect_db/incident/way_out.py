@@ -42,7 +42,7 @@ from inspect_db.check.backup_directory import is_backup
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
 from inspect_db.check.steps import Note, PlannedStep, add_cost_of_committing, add_notes
 from inspect_db.check.transaction_text import ask_to_complete
-from inspect_db.incident import causes, output_folder
+from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.salvage.backups.passed_records import read_passed_records, warn_of_passed_records
 from inspect_db.salvage.orphans import Orphan
@@ -147,10 +147,6 @@ class CommandContext:
             return None
         return self.format_recover_command(new_dir, commits_offsets=True)
 
-    def quote_advice(self, item: Finding) -> str:
-        """Return the advice of a finding, as the verdict prints it."""
-        return (causes.drop_request_for_backup(item) if self.fill_from else item).action
-
 
 RERUN_VERDICT: Final = PlannedStep(
     "rerun", "Run `inspect-db verdict` again, with the same options."
@@ -167,14 +163,11 @@ _RESTORE_OFFSETS_IF_RECOVERED: Final = PlannedStep(
     "uncommitted. In that case, the command is in NEW_DIR-report.txt.",
 )
 SUGGEST_BACKUP: Final = PlannedStep(
-    "search", "Look for a backup, which may contain the missing data."
+    "search", "Look for a backup, which may have the original records."
 ).with_notes(
     "after",
     "If you have one, run `inspect-db verdict` again with `--fill-from BACKUP` before you "
     "continue.",
-)
-SUGGEST_ORIGINALS: Final = replace(
-    SUGGEST_BACKUP, action="Look for a backup from before the change."
 )
 RECOVERY_DRAWBACKS: Final = (
     "A recovery renumbers the records, and does not bring the lost ones back."
@@ -258,7 +251,7 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
             "If you have the correct file from the same point in time, put it in its place.",
         )
     step = PlannedStep("repair", f"Solve the problem with {where}.")
-    return step.with_notes("after", context.quote_advice(item))
+    return step.with_notes("after", item.action)
 
 
 def _build_set_aside_step(context: CommandContext, item: Finding) -> PlannedStep:

@@ -166,18 +166,6 @@ def _has_damage_before_end(scan: SegmentScan) -> bool:
     return bool(scan.unreachable) or any(it.position != scan.end_position for it in scan.findings)
 
 
-def has_checked_damage(evidence: Evidence, suspect: Suspect) -> bool:
-    """Has the first unreadable part of a log, if it has one, a record with a checksum?"""
-    if (scan := suspect.scan) is None or scan.end == "clean":
-        return True
-    stop = scan.unreachable[0].first_offset if scan.unreachable else MAX_OFFSET
-    with open_checksums(evidence, suspect.ref) as file:
-        offsets = (
-            file.iter_offsets(scan.expected_next, max(stop, scan.expected_next + 1)) if file else ()
-        )
-        return any(map(len, offsets))
-
-
 def has_resized_records(evidence: Evidence, suspect: Suspect) -> bool:
     """Has a well-formed log records of other lengths than their slots state?
 

@@ -177,14 +177,6 @@ def test_a_running_broker_is_stopped_before_the_search_for_a_backup(logs, histor
     ]
 
 
-def test_no_advice_asks_for_a_backup_that_was_passed(logs, history, show):
-    lose_marker(logs, history)
-    advice = "pass it with `--fill-from`"
-    assert advice in show("--all")
-    for option in ("--all", "--json"):
-        assert advice not in show(option, "--fill-from", history / "old")
-
-
 def test_similar_optional_steps_are_folded(logs, history, show):
     with BlockingRuntime.start(str(logs)) as runtime:
         for topic in ("carts", "payments"):

@@ -20,7 +20,6 @@ from support.repairs import (
 )
 from support.rides import figures, follow, kinds, verdict_document
 
-from cursus import layout
 from cursus.backup.staging import back_up
 from inspect_db.cli.program import run
 
@@ -83,7 +82,7 @@ def test_beside_a_running_broker_no_second_verdict_is_needed():
         document = verdict_document("log", "fresh")
         first_without_backup = verdict_document("log")["way_out"][0]
     assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
-    assert first_without_backup["text"].startswith("Look for a backup, which may allow a repair")
+    assert first_without_backup["text"].startswith("Look for a backup")
 
 
 def test_a_backup_without_every_damaged_record_leads_to_a_recovery():
@@ -128,21 +127,6 @@ def test_an_archive_must_be_unpacked_first(show):
 def test_a_command_that_a_step_shows_is_not_offered_again(show):
     change(SECOND, 12)
     assert show("log --all")[1].count("cursus keep-record") == 1
-
-
-@pytest.mark.parametrize(
-    ("more_damage", "may_help"),
-    [
-        (lambda: None, True),
-        (SECOND.with_suffix(".crc").unlink, False),
-        (lambda: overwrite(SECOND.with_suffix(".crc"), 0, bytes(100)), False),
-        (Path("log", layout.MANIFEST).unlink, False),
-    ],
-)
-def test_without_backups_a_repair_is_mentioned_only_if_it_may_help(show, more_damage, may_help):
-    zero_block(SECOND)
-    more_damage()
-    assert ("may allow a repair" in show("log")[1]) == may_help
 
 
 def test_an_archive_of_the_damaged_directory_gets_no_repair_step():

@@ -51,7 +51,8 @@ _AFTER_INTERRUPTION: Final = (
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="Give up the lost records before the start of each log, which ends their alarm.",
+    help="Give up the lost records before the start of each log, which ends their alarm. It "
+    "refuses if a recovery can take them from one of the copies.",
 )
 def repair(
     log_dir: str | None,
@@ -125,11 +126,12 @@ def _build_request(
     if execute and archive is None and not accept_loss:
         raise click.UsageError(NEEDS_ARCHIVE)
     settings: dict[str, Any] = {}
+    uses_series = accept_loss or not sources  # nobody may give up unawares what the series has
     if config is not None:
         uses = [*STARTUP_KEYS, "storage_min_free_bytes", "storage_min_free_percent"]
         if log_dir is None:
             uses.append("log_dir")
-        if not sources:
+        if uses_series:
             uses.append("backup_series_dir")
         try:
             loaded = load_to_predict(config, uses=uses)
@@ -139,8 +141,8 @@ def _build_request(
             print_message(f"warning: {warning}")
         settings, config = dict(loaded.explicit), os.path.abspath(config)
     log_dir = settings.get("log_dir") if log_dir is None else log_dir
-    if not sources and (series := settings.get("backup_series_dir")):
-        sources = [series]
+    if uses_series and (series := settings.get("backup_series_dir")):
+        sources = list(dict.fromkeys([*sources, series]))
     if log_dir is None:
         raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
     if not (sources or accept_loss):

@@ -3,6 +3,7 @@
 import os
 import shutil
 import struct
+import subprocess
 import time
 from pathlib import Path
 
@@ -220,6 +221,36 @@ def test_no_loss_is_accepted_that_a_repair_can_undo():
     assert repair(f"{WHOLE} --accept-loss")[1].startswith("REPAIRED: put 10 records back")
 
 
+@pytest.mark.parametrize("copies", ["--from fresh", "--from empty --config cursus.yaml"])
+def test_a_segment_without_its_checksums_is_left_to_a_recovery_if_a_copy_has_it(copies):
+    for path in FIRST.parent.glob(f"{FIRST.stem}.*"):
+        path.unlink()
+    Path("cursus.yaml").write_text("log_dir: log\nbackup_series_dir: fresh\n")
+    shutil.copytree("old", "empty", ignore=shutil.ignore_patterns(f"{FIRST.stem}.*"))
+    assert_refused("first try your other copies", "--log-dir log --from empty", status=3)
+    assert_refused("The copy fresh may have some of them", PREVIEW, status=3)
+    words = f"--log-dir log {copies} --accept-loss --execute"
+    assert_refused("So no loss is accepted", words, status=3)
+    assert_refused("run: inspect-db verdict log", words, status=3)
+    assert repair("--log-dir log --from empty --accept-loss --execute")[0] == 0
+
+
+def test_a_start_for_an_unknown_cause_is_left_to_the_verdict():
+    for path in (*FIRST.parent.glob(f"{FIRST.stem}.*"), Path("log/orders/partition_0.start")):
+        path.unlink()
+    assert_refused("copies, run: inspect-db verdict log --fill-from fresh", PREVIEW, status=0)
+
+
+def test_an_archive_is_used_once_it_is_unpacked_as_advised():
+    subprocess.run(["tar", "-czf", "fresh.tgz", "fresh"], check=True)
+    before = read_files("log")
+    change(FIRST, 3)
+    _, said = repair("--log-dir log --from fresh.tgz")
+    subprocess.run(said.split("`")[1], shell=True, check=True)
+    assert repair("--log-dir log --from NEW_DIR --archive archive --execute")[0] == 0
+    assert read_files("log") == before
+
+
 @pytest.mark.parametrize(("checkpoint", "warns"), [(30, False), (22, True)])
 def test_a_lost_end_after_a_kill_gets_a_warning(checkpoint, warns):
     Path("log/orders/partition_0.hwm").write_text(f"{checkpoint}\n")
@@ -282,7 +313,7 @@ def test_checksums_of_other_logs_prove_nothing():
         ("--log-dir nowhere --from fresh --archive archive", "No such file"),
         ("--log-dir log --from log --archive archive", "outside the log directory"),
         ("--log-dir log --from nowhere --archive archive", '"nowhere" is not a directory'),
-        ("--log-dir log --from fresh.tar --archive archive", "Unpack an archive first"),
+        ("--log-dir log --from fresh.tar --archive archive", "unpack it first"),
         ("--log-dir log --from fresh --archive log/archive", "must be outside"),
         ("--log-dir log --from fresh --archive fresh/archive", "must be outside"),
         ("--log-dir log --from fresh --archive old", "must be outside"),

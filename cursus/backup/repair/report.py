@@ -64,10 +64,9 @@ def format_result(request: Request, result: Result) -> Iterator[str]:
     if result.gaps:
         yield "These offsets stay missing:"
         yield from _list_rows(result.gaps)
-        yield (
-            "A start can delete the checksums of missing records, so first try your other copies. "
-            f"To see what the gaps mean, run: {_format_verdict(request, result)}"
-        )
+        yield from _advise_on_gaps(request, result)
+    elif request.sources and not (logs or result.accepted):
+        yield f"To compare it with the copies, run: {_format_verdict(request, result)}"
     if not (logs or result.accepted):
         return
     for warning in repair.warn_of_unproven_ends():
@@ -95,6 +94,22 @@ def format_result(request: Request, result: Result) -> Iterator[str]:
     yield _format_next_step(request, result)
 
 
+def _advise_on_gaps(request: Request, result: Result) -> Iterator[str]:
+    verdict = _format_verdict(request, result)
+    if result.copy_for_recovery is None:
+        yield (
+            "A start can delete the checksums of missing records, so first try your other copies. "
+            f"To see what the gaps mean, run: {verdict}"
+        )
+        return
+    yield (
+        f"The copy {result.copy_for_recovery} may have some of them. A repair needs all records of "
+        f"a segment and its checksum file, but a recovery does not. For its steps, run: {verdict}"
+    )
+    if request.accept_loss:
+        yield "So no loss is accepted. To accept it anyway, name no copy and no --config."
+
+
 def _format_headline(request: Request, result: Result, ranges: Sequence[RecordRange]) -> str:
     repair = result.repair
     if not ranges:
@@ -102,7 +117,7 @@ def _format_headline(request: Request, result: Result, ranges: Sequence[RecordRa
             headline = "LOSS ACCEPTED" if request.execute else "LOSS CAN BE ACCEPTED"
             return f"{headline}: no record comes back into {request.log_dir}, and all offsets stay."
         if repair.gaps:
-            return f"NOT REPAIRED: no copy has what {request.log_dir} is missing."
+            return f"NOT REPAIRED: a repair cannot bring back what {request.log_dir} is missing."
         return f"NOTHING TO REPAIR: the startup check finds no damage in {request.log_dir}."
     records = format_quantity(sum(item.records for item in ranges), "record")
     logs = format_quantity(len(repair.originals.logs), "log")

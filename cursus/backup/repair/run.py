@@ -15,7 +15,7 @@ from cursus.console.progress import stage
 from cursus.evidence import confirm
 from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.copies import list_copies
-from cursus.evidence.detect import recognise
+from cursus.evidence.detect import advise_on_file, recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.evidence.fs.identity import is_inside
@@ -28,6 +28,7 @@ from cursus.formats.recovery.salvage_report import PassedRange
 from cursus.formats.timestamps import from_unix_ns
 from cursus.host.access import can_write_in
 from cursus.host.room import DiskSpace
+from cursus.replay.losses import find_first_restorable
 from cursus.replay.startup_config import StartupConfig
 from cursus.storage.disk.durable import Durable
 
@@ -63,6 +64,8 @@ class Result:
     lacks_reserve: bool = False
     #: The gaps before the start of a log, if the request accepts them.
     accepted: Sequence[RecordRange] = ()
+    #: A copy from which a recovery may fill a gap.
+    copy_for_recovery: str | None = None
 
     @property
     def gaps(self) -> list[RecordRange]:
@@ -106,7 +109,8 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
         install.require_space(evidence, originals.logs, archive)
         result.passed = find_passed_records(repair)
         result.stuck_copies = [it for it in paths if not can_follow_repair(it, repair)]
-        if request.accept_loss:
+        result.copy_for_recovery = next((it for it in paths if _may_fill_gap(it, repair)), None)
+        if request.accept_loss and not result.copy_for_recovery:
             result.accepted = repair.list_lost_starts()
         if request.execute:
             disk = disk or Durable()
@@ -121,6 +125,25 @@ def run_repair(request: Request, disk: Durable | None = None) -> Result:
     return result
 
 
+def _may_fill_gap(copy: str, repair: Repair) -> bool:
+    """Has the copy a log of missing offsets that may come back? One that is unreadable may."""
+    for gap in repair.gaps:
+        (topic, number), partition = gap.key, repair.plan.partitions.get(gap.key)
+        first = max(gap.first, find_first_restorable(partition.log.removals if partition else ()))
+        try:
+            names = os.listdir(os.path.join(copy, topic))
+        except FileNotFoundError:
+            continue
+        except OSError:
+            return True
+        logs = (
+            layout.classify((topic, it), directory=False) for it in names if it.endswith(".log")
+        )
+        if any(it.partition == number and first <= (it.base or 0) <= gap.last for it in logs):
+            return True
+    return False
+
+
 def _list_directories(source: str) -> Iterator[str]:
     """Yield real paths. A backup of any grade can have a record, because the checksums decide."""
     for copy in list_copies(source):
@@ -128,9 +151,7 @@ def _list_directories(source: str) -> Iterator[str]:
             continue  # it only lies beside the series, as the archive of this command may
         if copy.series is None:
             if os.path.isfile(copy.path):
-                raise EditError(
-                    f"{source} is a file. Unpack an archive first, and pass its directory"
-                )
+                raise EditError(advise_on_file(copy.path))
             if not os.path.isdir(copy.path):
                 raise EditError(
                     f'"{source}" is not a directory. If it is on another disk, mount that'

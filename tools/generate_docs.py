@@ -249,7 +249,7 @@ passes the gap, the partition's start record keeps it, and the alert stays until
 topic.
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
-[zeros that look like damage](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots.
+[zeros](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots.
 Neither does a loss that no file shows: records above the last high-watermark checkpoint, or the
 oldest segments together with their indexes and the start record. To find such a loss, pass a backup
 to `inspect-db verdict` with `--fill-from`.

@@ -89,9 +89,7 @@ def test_which_zeros_an_unwritten_append_leaves(frames, tail, is_unwritten):
 
 
 def test_a_start_removes_and_logs_each_tail(logs, caplog):
-    before = {
-        it: (logs / it).read_bytes() for it in (AUDIT, CARTS, DEBITS, COMMITS, JOURNAL, SNAPSHOTS)
-    }
+    before = {it: (logs / it).read_bytes() for it in (AUDIT, CARTS, DEBITS, COMMITS, JOURNAL)}
     for path in before:
         append_zeros(logs / path, 40)
     with caplog.at_level("INFO"):
@@ -116,15 +114,14 @@ def test_the_verdict_the_salvage_and_the_dump_agree(logs, path, capsys):
     assert "A power cut can leave this" in " ".join("".join(capsys.readouterr()).split())
 
 
-def test_the_salvage_keeps_the_snapshots_before_an_unwritten_one(logs, capsys):
-    append_zeros(logs / SNAPSHOTS)
-    found = verdict_document(logs)
-    assert (found["verdict"], found["data_may_be_missing"]) == ("starts_with_repairs", False)
-    assert salvage_with_report(str(logs), "saved").complete
-    (saved,) = logs.parent.glob("saved/snapshots/*")
-    assert "3 teas" in saved.read_text()
+def test_zeros_after_the_snapshots_are_damage_that_does_not_stop_a_broker(logs, capsys):
+    append_zeros(logs / SNAPSHOTS, 42)
     run(["dump", str(logs / SNAPSHOTS)])
     assert capsys.readouterr().out.count("aggregate_snapshot") == 1
+    assert start(logs) == ["snapshot_zeroed"]
+    with BlockingRuntime.start(logs) as runtime:
+        assert runtime.storage.aggregates("carts", 0).snapshot(b"cart") == (3, b"3 teas")
+    assert run(["verdict", str(logs)]) == 4
 
 
 def test_the_inspections_of_cursus_storage_still_report_damage(logs, capfd):
@@ -347,12 +344,12 @@ def test_an_index_entry_that_points_into_the_zeros_goes_with_them(logs):
 
 @pytest.mark.parametrize(
     ("path", "first", "stop"),
-    [(EVENT_INDEX, 32, 96), (EVENT_INDEX, 0, 64), (EVENT_KEYS, 0, 14), (SNAPSHOTS, 24, 66)],
+    [(EVENT_INDEX, 32, 96), (EVENT_INDEX, 0, 64), (EVENT_KEYS, 0, 14)],
 )
-def test_zeros_in_the_files_of_aggregates_are_no_loss(logs, path, first, stop):
+def test_zeros_in_the_index_of_aggregates_are_no_loss(logs, path, first, stop):
     data = (logs / path).read_bytes()
     (logs / path).write_bytes(data[:first] + bytes(stop - first) + data[stop:])
-    assert run(["verdict", str(logs)]) == (3 if path == SNAPSHOTS else 0)
+    assert run(["verdict", str(logs)]) == 0
     assert "damaged_bytes" not in kinds(verdict_document(logs))
     with BlockingRuntime.start(logs) as runtime:
         assert not count_losses(runtime.plan)
@@ -363,13 +360,6 @@ def test_zeros_in_the_files_of_aggregates_are_no_loss(logs, path, first, stop):
 def test_an_event_index_that_is_longer_than_its_log_is_still_a_loss(logs):
     append_zeros(logs / EVENT_INDEX, 32)
     assert start(logs) == ["stream_index_diverges_from_log"]
-
-
-def test_zeros_in_the_snapshots_of_a_log_with_a_gap_may_hide_a_withdrawal(logs):
-    os.truncate(logs / CARTS, 250)
-    start(logs)
-    append_zeros(logs / SNAPSHOTS, 42)
-    assert "snapshot_zeroed" in start(logs)
 
 
 def test_a_tail_of_many_gigabytes_is_damage_without_being_read():

@@ -161,6 +161,18 @@ def test_the_mark_excuses_no_zeroed_sector_before_it(logs, path):
     assert "never written" not in json.dumps(verdict_document(logs))
 
 
+def test_the_zeros_of_an_earlier_power_cut_do_not_keep_an_unwritten_snapshot(logs):
+    with (logs / SNAPSHOTS).open("ab") as file:
+        file.write(bytes(42))
+    old = cut_power(logs, SNAPSHOTS)
+    assert verdict_document(logs)["verdict"] == "starts_with_damage"
+    assert not salvage_with_report(str(logs), "saved").complete
+    assert not list(logs.parent.glob("saved/snapshots/*"))
+    with BlockingRuntime.start(logs) as runtime:
+        assert runtime.storage.aggregates("carts", 0).snapshot(b"cart") == (3, b"3 teas")
+    assert (logs / SNAPSHOTS).read_bytes() == old
+
+
 @pytest.mark.parametrize("path", [AUDIT, JOURNAL])
 def test_a_log_and_the_journal_prove_each_other(logs, path):
     append(logs, lambda it: it.commit("teller", audit=VALUE.decode()), AUDIT, JOURNAL)
@@ -277,8 +289,8 @@ def by_a_producer(logs, path=AUDIT):
 def by_a_producer_after_retention(logs):
     with run_teller(logs) as teller:
         teller.storage.partition("audit", 0).roll()
-    (logs / AUDIT).unlink()
-    (logs / AUDIT).with_suffix(".index").unlink()
+        teller.storage.alter_topic("audit", {"retention_bytes": 1})
+        assert teller.storage.retain("audit", 0).removed
     return by_a_producer(logs, f"audit/{layout.segment_log(0, 3)}")
 
 

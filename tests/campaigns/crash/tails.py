@@ -107,14 +107,23 @@ def count_checked_records(plan: Plan) -> int:
 def list_false_alarms(plan: Plan, tree: Tree) -> list[Finding]:
     """Return the changed records and the losses that a start reports.
 
-    It may report a commit past the end of a log, and zeros outside the rule in a snapshot file.
+    It may report a commit past the end of a log, and zeros in the place of a snapshot.
     """
     return list_changed_records(plan) or [
         item
         for item in find_losses(plan)
         if item.code != "committed_offset_out_of_range"
-        if item.code != "snapshot_zeroed" or not _explain_zeros(tree[item.path].data, item.position)
+        if item.code != "snapshot_zeroed" or not _has_zeroed_snapshot(tree[item.path].data)
     ]
+
+
+def _has_zeroed_snapshot(data: bytes) -> bool:
+    """Does a snapshot begin with two zeros? They are the length of its key, which is never 0."""
+    position = 0
+    while key_bytes := int.from_bytes(data[position : position + 2]):
+        position += 2 + key_bytes + 12  # the key, the version and the length of the payload
+        position += int.from_bytes(data[position - 4 : position])
+    return data[position : position + 2] == bytes(2)
 
 
 def _find_highest_commit(plan: Plan, topic: str, partition: int) -> int:

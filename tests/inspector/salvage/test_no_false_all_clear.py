@@ -196,9 +196,9 @@ def save_snapshots(path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kept", "zeros"), [(28, 4200), (28, 4203), (50, 20), (32, 24), (0, 5)])
+@pytest.mark.parametrize(("kept", "zeros"), [(28, 28), (28, 4203), (50, 20), (32, 24), (0, 5)])
 def test_zeros_are_damage_and_the_way_out_removes_them(directory, verdict, kept, zeros):
-    """No power cut explains these: they begin inside a snapshot, or reach into a new block."""
+    """A power cut can leave the first of these too, but no file proves that it has."""
     file = save_snapshots(directory)
     file.write_bytes(file.read_bytes()[:kept] + bytes(zeros))
     found = verdict(directory)

@@ -243,16 +243,13 @@ broker stops, and returns if the broker finds the loss again at startup. The
 
 **The end of `CursusDataMissing` does not mean that the data is back.** At startup, the broker can
 change the files that showed the loss, for example by creating a missing transaction journal. So
-save the warning that it logs then. A gap in a log is reported at every startup. When retention
-passes the gap, the partition's start record keeps it, and the alert stays until a recovery or
-`cursus repair --accept-loss`. If you keep a gap in the middle of a log, silence the alert for that
-topic.
+save the warning that it logs then. A gap or a lost first segment is reported at every startup,
+until you recover or [accept the loss](runbook.md#accept-a-loss). If you keep a gap in the middle of
+a log, silence the alert for that topic.
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
-[zeros](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots.
-Neither does a loss that no file shows: records above the last high-watermark checkpoint, or the
-oldest segments together with their indexes and the start record. To find such a loss, pass a backup
-to `inspect-db verdict` with `--fill-from`.
+[zeros](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots. Neither does
+[a loss that no file shows](recovery-contract.md#what-no-tool-can-detect).
 
 `CursusRecordChanged` fires when the broker finds a corrupt record, which does not match its
 checksum, whether at startup, in a read or in a compaction.

@@ -78,6 +78,13 @@ def separate_gaps(plan: Plan) -> tuple[Plan, list[OffsetGap]]:
     return replace_findings(plan, explain), sorted(gaps)
 
 
+def is_before_start(fault: Finding, plan: Plan) -> bool:
+    """Is this about a file that is left of a segment before the start of its log?"""
+    name = layout.classify(tuple(fault.path.split("/")), directory=False)
+    partition = plan.partitions.get((name.topic or "", name.partition or 0))
+    return bool(partition and name.base is not None and name.base < partition.log.log_start)
+
+
 def _group_by_partition(plan: Plan) -> dict[PartitionKey, list[Finding]]:
     """Return the faults that may stem from a gap, for each partition of an application topic."""
     topics = plan.manifest.by_name.keys() - {layout.INTERNAL_TOPIC}

@@ -40,8 +40,10 @@ def parse_help_examples(words: tuple[str, ...]) -> list[list[str]]:
 
 @pytest.mark.parametrize("words", list(list_commands(cli)), ids=" ".join)
 def test_the_help_of_each_command_has_an_example_that_its_options_allow(
-    words: tuple[str, ...],
+    words: tuple[str, ...], tmp_path: Path
 ) -> None:
+    config = tmp_path / "cursus.yaml"  # some commands read it while they parse their options
+    config.write_text("{}")
     examples = parse_help_examples(words)
     assert examples
     for arguments in examples:
@@ -50,6 +52,7 @@ def test_the_help_of_each_command_has_an_example_that_its_options_allow(
         while isinstance(command, click.Group):
             command, rest = command.commands[rest[0]], rest[1:]
         rest = rest[: rest.index(">")] if ">" in rest else rest
+        rest = [str(config) if it.endswith(config.name) else it for it in rest]
         command.make_context(arguments[0], rest)  # raises for a wrong option
 
 

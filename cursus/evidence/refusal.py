@@ -55,7 +55,8 @@ def find_standing_losses(copy: Path, evidence: Evidence) -> dict[str, str]:
 
     def is_lost(path: str) -> bool:
         if path.endswith("/"):
-            return any(is_lost(path + log.name) for log in (backup / path).glob("*.log"))
+            logs = filter(layout.is_log_name, (it.name for it in (backup / path).glob("*")))
+            return any(is_lost(path + name) for name in logs)
         return not (_is_back(backup, path, evidence) or _is_accepted(path, evidence))
 
     return {path: reason for path, reason in losses.items() if is_lost(path)}

@@ -194,7 +194,8 @@ def test_a_copy_without_a_list_is_ready_only_if_it_starts_without_a_loss(broker,
             transaction.put("pay", "10")
         new = Path(back_up(str(broker.log_dir), f"{copy}-new").path)
     for made in (old, new):
-        (made / layout.CHECKSUM_LIST).unlink()
+        for checksums in (made / layout.CHECKSUM_LIST, *made.glob("*/*.crc")):  # as upstream's
+            checksums.unlink()
         assert validate(made, capsys) == ""
     shutil.rmtree(new / "pay")
     shutil.copytree(old / "pay", new / "pay")

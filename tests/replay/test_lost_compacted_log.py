@@ -70,7 +70,7 @@ def test_a_start_keeps_only_the_marker_that_no_crash_explains(base, was_emptied,
     assert any(logs.glob(f"t/{layout.segment_log(0, base)}.*")) == bool(signs)
 
 
-def test_the_marker_outlasts_a_compaction_but_not_retention(logs):
+def test_the_marker_outlasts_a_compaction_and_the_loss_outlasts_retention(logs):
     locate_log(logs, 10).unlink()
     machine = replace(this_machine(), compact=compact_copies)  # spares a process
     settings = Settings.from_settings({"log_retention_hours": 168})
@@ -80,7 +80,7 @@ def test_the_marker_outlasts_a_compaction_but_not_retention(logs):
         assert list_signs(logs) == ["compacted_log_missing"]
         os.utime(locate_log(logs, 0), (0, 0))
         assert runtime.storage.retain("t", 0).removed == (0,)
-    assert list_signs(logs) == []
+    assert list_signs(logs) == ["log_head_missing"]
     restart(logs)
     assert list(logs.glob("t/*.compacted-*")) == []
 

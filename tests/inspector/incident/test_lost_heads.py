@@ -100,7 +100,7 @@ def test_a_backup_fills_only_the_topic_that_it_was_made_of(tmp_path, expected, h
 
 
 def test_a_mistyped_confirmation_is_refused(tmp_path):
-    with pytest.raises(Failure, match=r"no backup .* has that topic; did you mean 'debits'"):
+    with pytest.raises(Failure, match=r"no backup has that topic; did you mean 'debits'"):
         count_filled(tmp_path / "logs", same_topics=["debts"])
 
 

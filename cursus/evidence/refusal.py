@@ -57,7 +57,7 @@ def find_standing_losses(copy: Path, evidence: Evidence) -> dict[str, str]:
         if path.endswith("/"):
             logs = filter(layout.is_log_name, (it.name for it in (backup / path).glob("*")))
             return any(is_lost(path + name) for name in logs)
-        return not (_is_back(backup, path, evidence) or _is_accepted(path, evidence))
+        return not (continues_copy(backup, path, evidence) or _is_accepted(path, evidence))
 
     return {path: reason for path, reason in losses.items() if is_lost(path)}
 
@@ -72,7 +72,7 @@ def _was_replaced(backup: Path, evidence: Evidence) -> bool:
         return any(line not in known for line in file.pread(history.size, 0).splitlines())
 
 
-def _is_back(backup: Path, path: str, evidence: Evidence) -> bool:
+def continues_copy(backup: Path, path: str, evidence: Evidence) -> bool:
     """Does the directory's file begin with all bytes of its copy, as it does after a repair?"""
     if (entry := evidence.get(path)) is None or entry.type != "file":
         return False

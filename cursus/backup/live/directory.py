@@ -19,17 +19,15 @@ from cursus.backup.live.spare import is_side
 from cursus.backup.live.state import write_document
 from cursus.console.shell import quote
 from cursus.evidence.fs.directory_lock import lock_folder
-from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES, find_side
-from cursus.evidence.refusal import REFUSAL, read_losses
+from cursus.evidence.refusal import REFUSAL, continues_copy, read_losses
 from cursus.evidence.repair.plan import Repair
 from cursus.host.access import Account, can_write_in
 from cursus.host.mounts import is_mount_point
 from cursus.storage.disk.durable import Durable
 
 _NEW_LINK: Final = layout.temporary_file_name(CURRENT)
-_CHUNK_BYTES: Final = 1 << 20
 #: An update waits this long for another one, or for a reader.
 LOCK_SECONDS = 20.0
 
@@ -140,16 +138,11 @@ def can_follow_repair(backup: str, repair: Repair) -> bool:
         refused = read_losses(side.parent)
         for log in repair.originals.logs:
             path, copied = log.entry.path, Path(backup, log.entry.path)
-            if not copied.exists():
+            is_resized = copied.exists() and copied.stat().st_size != log.entry.size
+            if is_resized and repair.get_scan(log).segment.gaps_allowed and path not in refused:
                 continue
-            with open_file(str(copied)) as copy, repair.view.open(path) as repaired:
-                is_compacted = repair.get_scan(log).segment.gaps_allowed
-                if is_compacted and copy.size != repaired.size and path not in refused:
-                    continue
-                starts = range(0, copy.size, _CHUNK_BYTES)
-                chunks = ((min(_CHUNK_BYTES, copy.size - it), it) for it in starts)
-                if any(copy.pread(*it) != repaired.pread(*it) for it in chunks):
-                    return False
+            if not continues_copy(Path(backup), path, repair.view):
+                return False
     return True
 
 

@@ -138,7 +138,9 @@ def _format_next_step(request: Request, result: Result) -> str:
         )
         return f"Nothing was changed. To do this, {stop}run the command again with {options}."
     start = "If you accept the gaps, start" if result.gaps else "Start"
-    return f"{start} the broker. If a nightly backup has found the damage, then run it again."
+    # A series goes on only after its records are back. A new one sets its backups aside.
+    again = "once with --new-series" if result.accepted else "again"
+    return f"{start} the broker. If a nightly backup has found the damage, then run it {again}."
 
 
 def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:

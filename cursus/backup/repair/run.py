@@ -137,7 +137,7 @@ def _may_fill_gap(copy: str, repair: Repair) -> bool:
         except OSError:
             return True
         logs = (
-            layout.classify((topic, it), directory=False) for it in names if it.endswith(".log")
+            layout.classify((topic, it), directory=False) for it in names if layout.is_log_name(it)
         )
         if any(it.partition == number and first <= (it.base or 0) <= gap.last for it in logs):
             return True

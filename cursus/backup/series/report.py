@@ -8,7 +8,7 @@ from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.request import Request
 from cursus.console.name_lists import format_names, join_first
 from cursus.console.terminal import format_quantity, format_range
-from cursus.formats.recovery.series_names import Grade, Member
+from cursus.formats.recovery.series_names import Grade, Member, format_time
 from cursus.replay.offset_gaps import OffsetGap
 
 _MAX_REASONS: Final = 10
@@ -128,7 +128,7 @@ def format_failure(
     if oldest := next((item for item in earlier if item.grade is Grade.SUSPECT), None):
         if not reasons:
             yield "The checks find no damage now, but an earlier run did. See its log."
-        yield f"The oldest suspect backup is {oldest.name}."
+        yield f"The backups have been suspect since {format_time(oldest.time)} or earlier."
 
 
 def format_way_to_new_series(request: Request) -> Iterator[str]:
@@ -138,10 +138,13 @@ def format_way_to_new_series(request: Request) -> Iterator[str]:
     else:
         command = request.format_new_series_command()
         yield (
-            "Every run fails until you have followed those steps. If they use `cursus repair`, "
-            "run the backup again right after them."
+            "Every run fails until you have followed those steps. If `cursus repair` puts the "
+            "records back, run the backup again right after it."
         )
-        yield f"After any other steps, or if that run fails too, run: {command}"
+        yield (
+            "After `cursus repair --accept-loss` or any other steps, if there are none, or if that "
+            f"run fails too, run: {command}"
+        )
 
 
 def format_refused_series(new: Member, checks: Sequence[Check]) -> Iterator[str]:

@@ -222,6 +222,7 @@ def _describe_health(request: Request, path: Path) -> Iterator[str]:
     else:
         yield f"{subject} has no finished update"
     yield (
-        "Check that the broker and the copy's service are running. To see why an update fails, "
+        f"If you have begun a new copy elsewhere, make {path} a link to it. Otherwise, check that "
+        "the broker and the copy's service are running. To see why an update fails, "
         f"run: cursus backup --log-dir {quote(log_dir)} --update {quote(str(path))}"
     )

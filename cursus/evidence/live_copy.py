@@ -38,7 +38,8 @@ UNFINISHED: Final = "unfinished.json"
 NAME_IN_SERIES: Final = "live"
 #: For the steps after a recovery or a restore, which no live copy follows.
 NEW_COPY_ADVICE: Final = (
-    "If you keep a live copy, begin a new one in an empty directory, and keep the old until then."
+    "If you keep a live copy, begin a new one in an empty directory, point the link "
+    f"`{NAME_IN_SERIES}` of your series to it, and keep the old until then."
 )
 #: An attempt fails only if an update takes the side just after the link has led to it.
 _PIN_ATTEMPTS: Final = 5

@@ -11,7 +11,7 @@ from cursus.backup.series.decisions import Check, Restorable
 from cursus.backup.series.folder import SeriesFolder
 from cursus.backup.series.request import Request
 from cursus.console.shell import quote
-from cursus.evidence.copies import list_members
+from cursus.evidence.copies import Copy, find_undone, list_members
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.live_copy import find_copy_in_series
 from cursus.formats.recovery.series_names import Grade, Member, format_time
@@ -37,6 +37,8 @@ class Adviser:
 
     def advise_on_damage(self, results: Sequence[Check], *, lacks_records: bool) -> Iterator[str]:
         """Yield the verdicts to run after a suspect backup, and how the failures end."""
+        if self._is_reference_undone() and not self.request.new_series:
+            yield report.format_restore(self.request)
         # Only the live copy has the originals of the records since the last night.
         live_copy = find_copy_in_series(self.folder.path)
         last_good = [*self.folder.locate(self.references), *filter(None, [live_copy])]
@@ -77,6 +79,12 @@ class Adviser:
         if self.settings is None:
             return None
         return checks.count_restorable(self.settings, self.folder.locate(members))
+
+    def _is_reference_undone(self) -> bool:
+        """Has a recorded restore or recovery gone back before a backup that the run compares?"""
+        series = str(self.folder.path)
+        copies = [Copy(f"{series}/{it.name}", it.time, it, series=series) for it in self.references]
+        return bool(find_undone(copies, self.request.log_dir))
 
     def _format_verdict(self, copies: Sequence[Path]) -> str:
         """Return the command that prints the recovery steps with exactly these copies."""

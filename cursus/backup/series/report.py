@@ -131,6 +131,14 @@ def format_failure(
         yield f"The backups have been suspect since {format_time(oldest.time)} or earlier."
 
 
+def format_restore(request: Request) -> str:
+    """Name the likely cause of a failure, which the verdict does not count as a loss."""
+    return (
+        "The log directory records a restore or a recovery since the last good backup. If you "
+        f"want to keep that state, run: {request.format_new_series_command()}"
+    )
+
+
 def format_way_to_new_series(request: Request) -> Iterator[str]:
     """Say how the failures end."""
     if request.new_series:

@@ -6,7 +6,7 @@ import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
 
-from backup.series.nights import Nights, run_printed
+from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.series import checks
 from inspect_db.incident.series_check import compute_verdict
 
@@ -100,6 +100,18 @@ def test_after_a_failed_night_the_accepted_loss_leads_to_a_new_series(nights, sh
     assert nights.output.count("2.suspect") == 1  # it is deleted, so nothing else refers to it
     assert [nights.run(new_series=True), nights.run(keep=1)] == ["good", "good"], nights.output
     assert list(nights.folder.glob(f"series-*/*/rides/*_{0:020}.log"))
+
+
+def test_a_run_after_a_deliberate_restore_names_it_and_the_way_on(nights, shop):
+    nights.run()
+    shop.work()
+    nights.run()
+    source = nights.folder / expand("1")
+    run_printed(f"cursus replace --log-dir data --with {source} --archive old --execute")
+    assert nights.run() == "suspect"
+    (advice,) = (it for it in nights.lines if "records a restore or a recovery" in it)
+    assert "begins a new series" in run_printed(advice.partition("run: ")[2])
+    assert nights.run() == "good", nights.output
 
 
 def test_what_has_expired_before_an_upgrade_is_no_loss(nights, shop):

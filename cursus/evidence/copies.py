@@ -214,7 +214,7 @@ def _list_folder(folder: str, is_archive: Callable[[str], bool]) -> Iterator[Cop
 
 
 def find_undone(copies: Sequence[Copy], log_dir: str) -> list[Copy]:
-    """Return the copies in a series that a recorded restore or recovery of ``log_dir`` has undone.
+    """Return the copies that a recorded restore or recovery of ``log_dir`` has undone.
 
     A copy from after that event has recorded it too, so no clock decides this. An earlier copy is
     still valid only after a restore, and only if it is no newer than what was restored.
@@ -224,7 +224,7 @@ def find_undone(copies: Sequence[Copy], log_dir: str) -> list[Copy]:
     return [
         copy
         for copy in copies
-        if copy.series and os.access(copy.path, os.R_OK | os.X_OK)  # or reading it must fail
+        if os.access(copy.path, os.R_OK | os.X_OK)  # or reading it must fail
         if not all(_leads_to(copy, it) for it in restores - _read_restores(copy.path))
     ]
 

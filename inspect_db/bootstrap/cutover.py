@@ -33,7 +33,8 @@ from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
 START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
-_BUILT: Final = PlannedStep("build", "Already done.")
+_BUILT: Final = PlannedStep("build", "The recovered directory is already built.")
+NEW_SERIES_ADVICE: Final = "If you make nightly backups, run the next one with `--new-series`."
 _NEW_BACKUP: Final = PlannedStep(
     "backup",
     "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`; "

@@ -10,6 +10,7 @@ from cursus.evidence.copies import list_copies
 from cursus.evidence.live_copy import find_side
 from cursus.evidence.refusal import find_standing_losses, format_losses
 from cursus.replay.interfaces import Evidence
+from inspect_db.bootstrap.cutover import NEW_SERIES_ADVICE
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.steps import PlannedStep
 from inspect_db.failure import Failure
@@ -22,7 +23,7 @@ _BEGIN_ANEW: Final = PlannedStep(
 ).with_notes(
     "after",
     "This accepts the log directory as it is, so first restore the records that you need.",
-    "If you make nightly backups, then run their command once with `--new-series`.",
+    NEW_SERIES_ADVICE,
 )
 
 

@@ -21,6 +21,7 @@ from cursus import layout
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import find_backup_change
+from cursus.evidence.copies import find_undone, list_copies
 from cursus.evidence.live_copy import NEW_COPY_ADVICE
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
@@ -116,11 +117,10 @@ def assess_empty_directory(
         except output_folder.NoOutputDirectory:
             return None
     install = PlannedStep("install", "Install the backup in the log directory.", replace_command)
+    resume = cutover.START_APPLICATIONS.with_notes("before", applications.REBUILD_PROJECTIONS)
     starting = [
         cutover.START,
-        cutover.START_APPLICATIONS.with_notes(
-            "before", applications.REBUILD_PROJECTIONS
-        ).with_notes("after", NEW_COPY_ADVICE),
+        resume.with_notes("after", NEW_COPY_ADVICE, cutover.NEW_SERIES_ADVICE),
     ]
     steps = [
         cutover.STOP,
@@ -198,7 +198,10 @@ def offer_replacement(
         "The drawback: you give up this directory's offsets and settings for those of the backup. "
         "Run this command before a broker starts here:"
     )
-    if risk := _describe_risk(directory.plan, comparison, context):
+    risk = _describe_risk(directory.plan, comparison, context)
+    if find_undone(list_copies(backup.name), context.log_dir):
+        risk = "a recorded restore or recovery has undone what only that backup has"
+    if risk:
         advice = (
             f"But {risk}. Read the plan that this command prints, and add --execute if "
             "you accept it:"

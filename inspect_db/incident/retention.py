@@ -16,6 +16,7 @@ from typing import Any, Final
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_range
 from cursus.formats import timestamps
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.metadata.log_start import Removal
 from cursus.host.birth import read_birth_ns
 from cursus.replay.changes.storage_state import PartitionKey
@@ -105,8 +106,9 @@ def warn_of_overtaken_groups(plan: Plan) -> Iterator[Offer]:
     first_unread: dict[PartitionKey, int] = {}
     for detail in (it.detail for it in plan.findings if it.code == "committed_offset_out_of_range"):
         key = str(detail["topic"]), int(str(detail["partition"]))
-        if (offset := int(str(detail["offset"]))) < int(str(detail["log_start"])):
-            groups.add(str(detail["group"]))
+        group, offset = str(detail["group"]), int(str(detail["offset"]))
+        if offset < int(str(detail["log_start"])) and not _is_unused_default(plan, group):
+            groups.add(group)
             first_unread[key] = min(offset, first_unread.get(key, offset))
     causes = [
         f"{format_range('offset', max(offset, item.first), item.end - 1)} of "
@@ -124,6 +126,12 @@ def warn_of_overtaken_groups(plan: Plan) -> Iterator[Offer]:
             "`inspect-db salvage BACKUP --topic=TOPIC -o DIR` saves them.",
             command=None,
         )
+
+
+def _is_unused_default(plan: Plan, group: str) -> bool:
+    """The broker registers the default group itself, so nobody may be waiting for its records."""
+    state = plan.consumers.groups.get(group) if group == DEFAULT_GROUP else None
+    return state is not None and not any(any(it.values()) for it in state.offsets.values())
 
 
 def _describe_cause(item: Removal) -> str:

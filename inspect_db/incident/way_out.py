@@ -40,7 +40,7 @@ from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
 from inspect_db.check.backup_directory import is_backup
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename, locate_on_disk
-from inspect_db.check.steps import Note, PlannedStep, add_cost_of_committing, add_notes
+from inspect_db.check.steps import Note, PlannedStep, add_cost_of_committing, add_notes, find_step
 from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
@@ -343,20 +343,25 @@ def build_accept_loss_step(
     )
 
 
-def ask_about_older_broker(plan: Plan) -> Iterator[PlannedStep]:
-    """Yield the other explanation for a log that begins later than its start record says."""
+def warn_of_older_broker(steps: Sequence[PlannedStep], plan: Plan) -> Sequence[PlannedStep]:
+    """Add the other explanation for a log that begins later than its start record says."""
     definitions = plan.manifest.by_name
-    for partition in plan.partitions.values():
-        log = partition.log
-        definition = definitions.get(log.topic)
-        is_late = log.start_record is not None and log.start_record.start < log.log_start
-        if is_late and not never_loses_log_start(definition, internal=log.internal):
-            yield PlannedStep(
-                "search",
-                "If upstream Cursus or a release before 0.34.0 has run here since, its retention "
-                'looks like this loss, so follow "Downgrade" in docs/upgrading.md instead.',
-            )
-            return
+    is_late = any(
+        log.start_record is not None
+        and log.start_record.start < log.log_start
+        and not never_loses_log_start(definitions.get(log.topic), internal=log.internal)
+        for log in (it.log for it in plan.partitions.values())
+    )
+    index = find_step(steps, "build", "repair", "decide", "rerun")
+    if not is_late or index == len(steps):
+        return steps
+    return add_notes(
+        steps,
+        steps[index].kind,
+        "after",
+        "If upstream Cursus or a release before 0.34.0 has run here since, its retention looks "
+        'like this loss, so follow "Downgrade" in docs/upgrading.md instead.',
+    )
 
 
 def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> PlannedStep:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from cursus import layout
 from cursus.catalogue.findings import Finding
+from cursus.console.shell import quote
 from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.evidence import live_copy
@@ -60,7 +61,8 @@ def choose_copies(path: str, log_dir: str) -> Choice:
             f"{error.filename or path}: {error.strerror}, so the backups cannot be used. Make them "
             "readable. To go on without them, pass --no-backups, and no --fill-from for them"
         ) from None
-    undone = find_undone(copies, log_dir)
+    # To name a single backup is to ask for it, even after a restore of another one.
+    undone = find_undone([it for it in copies if it.series or it.is_live], log_dir)
     valid = [it for it in copies if it not in undone]
     last_good = {it.series: it for it in reversed(valid) if it.is_good}
     first = [it for it in valid if not it.series or it.is_live or it in last_good.values()]
@@ -88,7 +90,10 @@ def describe_choice(path: str, choice: Choice) -> Iterator[str]:
         yield f"{path} has no usable backup, so nothing is compared with it"
     if choice.undone:
         count = format_quantity(len(choice.undone), "copy", "copies")
-        yield f"leaving out {count} that a recorded restore or recovery has undone"
+        yield (
+            f"leaving out {count} that a recorded restore or recovery has undone. "
+            f"`inspect-db salvage {quote(choice.undone[0].path)} -o DIR` saves the newest"
+        )
     live = os.path.join(path, live_copy.NAME_IN_SERIES)
     if os.path.lexists(live) and not any(it.is_live for it in (*choice.first, *choice.undone)):
         yield f"the live copy {live} is not used: it is missing, or has no finished update"

@@ -239,8 +239,31 @@ def test_a_deliberate_restore_of_an_older_backup_is_clean(judge):
     add_live_copy()
     assert replace_with(older)[0] == 0
     assert judge()[:2] == (0, [older])
+    assert judge("log --fill-from series/live")[:2] == (0, [])
+    (offer,) = judge("log --fill-from fresh")[2]["offers"]
+    assert ("has undone" in offer["text"], "--execute" in offer["command"]) == (True, False)
     newer = add_night(3)
     assert judge()[:2] == (0, [newer])
+
+
+def test_a_lost_first_segment_gets_its_action_before_the_other_explanation(judge):
+    add_night(1)
+    for path in FIRST.parent.glob(f"{FIRST.stem}.*"):
+        path.unlink()
+    text = judge()[2]["way_out"][1]["text"]
+    assert (text.startswith("Build a recovered"), "Downgrade" in text) == (True, True)
+
+
+@pytest.mark.parametrize("offset", [0, 5])
+def test_the_default_group_misses_records_only_if_it_is_used(judge, inspect, offset):
+    with open_storage() as storage:
+        storage.register_group("default-group", "orders", 1)
+        storage.commit_offsets("default-group", "orders", {0: offset})
+        storage.alter_topic("orders", {"retention_bytes": 1})
+        storage.partition("orders", 0).apply_retention()
+    inspect("build log -o log.db")
+    for text in (judge()[2]["offers"][0]["text"], inspect("query log.db never_received")[1]):
+        assert ("billing" in text, "default-group" in text) == (True, bool(offset))
 
 
 @pytest.mark.parametrize("has_group", [False, True])
@@ -292,6 +315,7 @@ def test_the_steps_bring_a_lost_volume_back(judge, inspect, state, has_group):
         assert status == 4
         follow(document)
     assert (count_orders(range(30)), judge()[0]) == (30, 0)
+    assert "--new-series" in document["way_out"][-1]["text"]
     if state == "written":
         saved = (it.read_bytes() for it in Path().glob("*new-records/*.jsonl"))
         assert make_value(77) in b"".join(saved)

@@ -134,6 +134,7 @@ def follow(document):
     path = f"{warm_commands()}:{os.environ['PATH']}"
     for step in document["way_out"]:
         if step["command"] and not step["command"].startswith("systemctl"):
+            assert "localhost:9000" not in step["command"], "this is not a broker of the test"
             subprocess.run(
                 ["sh", "-c", step["command"]], check=True, env=os.environ | {"PATH": path}
             )

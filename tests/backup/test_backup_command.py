@@ -123,7 +123,8 @@ def test_a_backup_is_checked_served_and_backed_up_again(broker, tmp_path, capsys
         notes = [(item.code, item.severity) for item in plan.findings]
         assert (plan.verdict, notes) == ("starts_clean", [("backup_checksum_mismatch", "info")])
     (first / layout.CHECKSUM_LIST).unlink()  # the advice of this note
-    assert validate(first, capsys) == ""
+    with open_and_check(str(first)) as (_, plan):
+        assert (plan.verdict, plan.findings) == ("starts_clean", ())
 
 
 def change_a_payload(copy: Path) -> None:
@@ -177,7 +178,7 @@ def test_a_changed_payload_in_a_backup_is_never_called_complete(copy, tmp_path, 
     lines = (tmp_path / "b" / "rides-0.jsonl").read_text().splitlines()
     assert [int(json.loads(line)["value"]) for line in lines] == list(range(100))
     status, said = inspector("fleet", "export", copy, "-o", tmp_path / "exports")
-    assert (status, "unconfirmed" in said, "backup_checksum_mismatch" in said) == (6, True, True)
+    assert (status, "backup_checksum_mismatch" in said) == (4, True)
     _, said = inspector("fleet", "query", tmp_path / "exports", "--sql", "select 1 from records")
     assert "incomplete" in said
     with BrokerProcess(copy) as started:  # from now on, the list is only outdated

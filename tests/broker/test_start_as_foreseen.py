@@ -29,6 +29,7 @@ from cursus.broker.machine import Machine, this_machine
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from cursus.storage.disk.durable import FileSystem, WritableFile, real_file_system
@@ -123,7 +124,9 @@ def hold(log_dir: Path, told: str) -> Plan:
     assert second.verdict in STARTS - {"starts_with_repairs"}, f"{told}: {second.first_cause}"
     assert not second.actions or _blocked(log_dir), f"{told}: left to do: {second.actions}"
     damage = "starts_with_damage"
-    assert (second.verdict == damage) <= (foreseen.verdict == damage), f"{told}: told too late"
+    # A start leaves a gap for the lost end of a log, which was only a sign of loss before.
+    was_told = foreseen.verdict == damage or bool(find_signs_of_loss(foreseen.findings))
+    assert (second.verdict == damage) <= was_told, f"{told}: told too late"
     after = entries(log_dir, times=False)
     with BlockingRuntime.start(str(log_dir), SETTINGS, machine()) as again:
         assert again.ready, told
@@ -148,7 +151,7 @@ def _read_back(runtime: BlockingRuntime, foreseen: Plan, told: str) -> None:
         count = sum(1 for _ in log.records(log.log_start))
         planned = foreseen.partitions.get(key)
         if planned is not None and not more and not overlap:
-            assert (log.leo, count) == (planned.log.next_offset, planned.log.record_count), told
+            assert (log.leo, count) == (planned.first_new_offset, planned.log.record_count), told
         if storage.topics[key[0]].event_sourcing:
             with suppress(StoreError):  # derived: what cannot be built stops its commands only
                 storage.aggregates(*key)

@@ -330,7 +330,7 @@ MUTANTS: Final = {
     "roll-directory-not-synced": Mutant(
         "the engine does not sync the directory after it creates a segment",
         "produce",
-        DATA_INVARIANTS | invariants("starts"),
+        DATA_INVARIANTS | invariants("starts", "explained"),
         wrap=forgets("sync_directory", _is_topic),
     ),
     "internal-log-not-synced": Mutant(

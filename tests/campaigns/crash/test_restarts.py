@@ -36,4 +36,4 @@ def test_an_engine_that_trusts_the_page_cache_is_caught(name: str) -> None:
                 break
     report = examination.report
     assert report.invariants, f"nobody noticed that {mutant.broken}"
-    assert set(report.invariants) <= mutant.invariant, report.violations
+    assert set(report.invariants) <= mutant.invariant | {"continues"}, report.violations

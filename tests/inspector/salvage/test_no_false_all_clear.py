@@ -175,7 +175,8 @@ def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, 
     found = verdict(directory, "--fill-from", backup)
     assert (found["answer"], kinds(found)) == (DAMAGED, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)
-    assert list_offers(found) == [("other_history", "rides"), ("kept_gap", None)]
+    assert list_offers(found) == [("other_history", "rides")]
+    assert "--accept-loss" in str(found["way_out"])
 
 
 def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, backup, verdict):

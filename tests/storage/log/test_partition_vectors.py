@@ -106,7 +106,7 @@ def test_files_after(case: dict[str, Any], log_dir: Path) -> None:
         if member in case:
             action(store, case, log_dir)
     store.close()
-    for path in log_dir.glob("*/*.crc"):  # upstream writes none
+    for path in [*log_dir.glob("*/*.crc"), *log_dir.glob("*/*.start")]:  # upstream writes none
         path.unlink()
     assert tree(log_dir) == {item["path"]: item["sha256"] for item in case["files_after"]}
     if "after_dir" in case:

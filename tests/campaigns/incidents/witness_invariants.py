@@ -228,7 +228,8 @@ def no_offer_repeats_the_steps(scenario, verdict, operator, outcome):
         # The name of an archive continues with the path of the log directory inside it.
         (ledger,) = (ledgers[name] for name in offer["copy"].split(os.sep) if name in ledgers)
         lacking = {it for it in ledger.records if it.topic == offer["topic"]} - {*outcome.served}
-        undecided = "may have removed" in offer["text"] or "deleted topic" in offer["text"]
+        doubts = ("No broker has recorded why", "deleted topic")
+        undecided = any(it in offer["text"] for it in doubts)
         # An older directory has not let expire what the ledger has removed since.
         known = scenario.older if scenario.older.records else scenario.ledger
         if not lacking or (lacking <= known.removed and not undecided):

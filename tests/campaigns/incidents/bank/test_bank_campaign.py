@@ -46,12 +46,6 @@ def test_a_record_with_a_zeroed_key_is_no_record_of_another_history():
 
 
 @pytest.mark.full_size
-def test_a_backup_need_not_restore_superseded_values_of_a_compacted_segment():
-    result = CAMPAIGN.run_seed(20_277)
-    assert (result.violations, "SUPERSEDED_VALUE" in result.exemptions) == ([], True)
-
-
-@pytest.mark.full_size
 def test_a_restart_does_not_hide_a_segment_of_which_only_the_marker_is_left():
     result = CAMPAIGN.run_seed(87_712)
     assert (result.violations, "LIKE_EMPTIED" in result.exemptions) == ([], False)

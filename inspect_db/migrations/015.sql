@@ -106,3 +106,11 @@ where base_offset > 0;
 -- The lag of a group now includes the records after damage. The stored causes stay.
 drop table if exists _group_totals;
 create temp table if not exists kept_causes as select 1 from offset_losses where cause is not null limit 1;
+
+-- The steps of the verdict now ask for a backup, and a lost first segment can be told from retention.
+update findings set action = iif(
+    action glob '*A lost first segment looks the same*',
+    current_advice(code),
+    replace(action, ' If you have a backup, pass it with `--fill-from`.', '')
+)
+where action glob '*--fill-from*';

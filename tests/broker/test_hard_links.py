@@ -169,12 +169,12 @@ def test_rolls_retention_and_compaction_need_no_copy(tmp_path):
 def test_the_repairs_of_a_start_stay_out_of_a_linked_copy(logs):
     for name in (ACTIVE, layout.JOURNAL, SNAPSHOTS):
         with (logs / name).open("ab") as file:
-            file.write(b"\0\0")
+            file.write(b"\1" if name == SNAPSHOTS else b"\0\0")  # zeros there would be damage
     with (logs / ACTIVE).with_suffix(".crc").open("ab") as file:
         file.write(bytes(24))
     (logs / ACTIVE).chmod(0o400)
     before, linked = read_files(logs), link_tree(logs)
-    assert verdict_document(logs)["verdict"] == "starts_with_repairs"
+    assert verdict_document(logs)["startup_verdict"] == "starts_with_repairs"
     write(logs, version=2)
     assert read_files(linked) == before
     assert verdict_document(logs)["verdict"] == "starts_clean"

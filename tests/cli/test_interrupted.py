@@ -27,8 +27,9 @@ sys.exit(main())
 )
 @pytest.mark.parametrize("module", ["cursus.layout", "numpy", "cursus.evidence.directory"])
 def test_an_import_that_is_interrupted_is_no_traceback(
-    entry: str, words: list[str], module: str
+    entry: str, words: list[str], module: str, tmp_path, monkeypatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)  # a directory with other files is refused before these imports
     program = PROGRAM.format(entry=entry, words=words)
     result = subprocess.run(
         [sys.executable, "-c", program, module], capture_output=True, text=True, check=False

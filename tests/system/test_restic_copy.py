@@ -95,7 +95,7 @@ def test_a_broker_comes_back_from_the_repository(site):  # noqa: F811
     ledger, times = bank.pass_day(), read_times(site.logs)
     site.run(NIGHT)
     bank.pass_day()
-    site.run(f"LOG_RETENTION_HOURS=0 {NIGHT}", (1,))
+    site.run(f"MAX_TOPICS=many {NIGHT}", (1,))
     site.run("mkdir series/.cursus-backup-killed series/being-deleted series/live")
     run_unit(site)
 

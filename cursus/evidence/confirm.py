@@ -149,7 +149,11 @@ def _bytes_to_check(evidence: LogDirectory) -> int:
 
 @contextmanager
 def open_and_check(
-    log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
+    log_dir: str | Location,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    for_writer: bool = False,
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory, and yield it with its confirmed startup plan.
 
@@ -160,7 +164,8 @@ def open_and_check(
         evidence = LogDirectory.at(log_dir)
         try:
             with stage(_CHECKING, _bytes_to_check(evidence)):
-                return evidence, confirmed_plan(plan(evidence, config, as_of), evidence, attempts)
+                checked = plan(evidence, config, as_of, for_writer=for_writer)
+                return evidence, confirmed_plan(checked, evidence, attempts)
         except BaseException:
             evidence.close()
             raise

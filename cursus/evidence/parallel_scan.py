@@ -33,11 +33,17 @@ MIN_SEGMENT: Final = 32 << 10
 _PARENT: Final = 0
 
 
-def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
+def plan(
+    evidence: Evidence,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    for_writer: bool = False,
+) -> Plan:
     """Return the same plan as :func:`cursus.replay.startup.plan`, using several cores."""
     surveyed = survey(evidence)
     with scan_in_processes(evidence, list(surveyed.segments), usable_processes()) as scans:
-        return startup.judge(evidence, surveyed, scans, config, as_of)
+        return startup.judge(evidence, surveyed, scans, config, as_of, for_writer=for_writer)
 
 
 @contextmanager

@@ -170,11 +170,16 @@ def judge(
 
 @contextmanager
 def open_and_check(
-    log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
+    log_dir: str | Location,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    for_writer: bool = True,
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory and compute its startup plan. Raises :class:`Failure`.
 
-    A path must name a whole log directory, or an archive of one.
+    A path must name a whole log directory, or an archive of one. If a later upstream release wrote
+    it, the plan answers for that broker, unless ``for_writer`` is false.
     """
     try:
         with ExitStack() as stack:
@@ -182,7 +187,9 @@ def open_and_check(
                 log_dir = stack.enter_context(
                     sources.open_source(log_dir)
                 ).require_whole_directory()
-            yield stack.enter_context(confirm.open_and_check(log_dir, config, as_of))
+            yield stack.enter_context(
+                confirm.open_and_check(log_dir, config, as_of, for_writer=for_writer)
+            )
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -196,8 +203,8 @@ def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> J
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
     findings = tuple(_read_findings(connection))
-    is_from_later_release = any(map(release.later_format, findings))
-    if is_from_later_release:
+    writer = release.Release.of(findings)
+    if writer.age == "later" and not writer.is_judged_by_writer:
         # A stored finding can have the advice to empty such a directory, so replace it.
         findings = tuple(map(release.with_later_advice, findings))
     steps = tuple(

@@ -60,7 +60,10 @@ def compute_verdict(
     # With this name, the texts and commands are about the log directory.
     source = log_dir if new_backup is None else Location(new_backup, name=log_dir)
     try:
-        with explain_thread_limit(Failure), open_and_check(source, config, now) as (evidence, plan):
+        with (
+            explain_thread_limit(Failure),
+            open_and_check(source, config, now, for_writer=False) as (evidence, plan),
+        ):
             if new_backup is None:
                 return _to_json(_assess(evidence, plan, config, settings, fill_from))
             plan, gaps = separate_gaps(plan)

@@ -33,6 +33,9 @@ class BuildOptions:
     (``internal``), or none. ``payload_bytes`` is how much of each payload is stored. ``hashes``
     adds the SHA-256 of every file. ``history`` names series of backups, backups or archives, whose
     records of ``__consumer_offsets`` are added where compaction has removed them.
+
+    With ``for_writer``, the database of a directory that a later upstream release wrote says what
+    that broker does with it. Otherwise it says what this project's broker does.
     """
 
     as_of: int
@@ -44,6 +47,7 @@ class BuildOptions:
     update: bool = False
     force: bool = False
     history: tuple[str, ...] = ()
+    for_writer: bool = True
 
 
 @dataclass(frozen=True, slots=True)

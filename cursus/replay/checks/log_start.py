@@ -10,7 +10,8 @@ above the recorded start           are lost, from the recorded start on
 above 0, without a valid record    are gone for an unknown cause, which alone is no alarm
 =================================  ==========================================================
 
-Some topics need no record, because retention has never applied to them.
+Some topics need no record, because retention has never applied to them. A later upstream broker
+does not update the record, so it proves nothing about the offsets above it there.
 """
 
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from cursus import layout
 from cursus.catalogue.findings import Finding, Lost, finding
 from cursus.console.terminal import format_range
 from cursus.formats.metadata import log_start
+from cursus.formats.metadata.later_manifest import LaterManifest
 from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
@@ -37,6 +39,28 @@ def check_log_start(evidence: Evidence, log: CheckedLog, topic: TopicStorage) ->
         return replace(log, start_record=record, removals=record.removals if record else ())
     is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
     removals = explain_start(record, log.log_start, is_exempt=is_exempt)
+    log = replace(log, start_record=record, removals=removals)
+    return replace(log, findings=(*log.findings, *_report_losses(log)))
+
+
+def check_later_log_start(
+    evidence: Evidence, log: CheckedLog, topic: TopicStorage, manifest: LaterManifest | None
+) -> CheckedLog:
+    """Like :func:`check_log_start`, by the rules of the later release that wrote the log."""
+    record = read_start_record(evidence, log.topic, log.partition, topic.lifecycle_epoch)
+    later_topic = manifest.topics.get(log.topic) if manifest else None
+    is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
+    if later_topic is not None and later_topic.definition.event_sourcing:
+        # Its retention removes events that a snapshot covers, if the topic has ever asked for that.
+        may_reclaim = later_topic.additions().get("snapshot_retention") == "state"
+        is_exempt = later_topic.definition.revision == 1 and not may_reclaim
+    removals = record.list_below(log.log_start) if record else ()
+    explained = removals[-1].end if removals else 0
+    if explained < log.log_start:
+        removals = (
+            *removals,
+            Removal(explained, log.log_start, "lost" if is_exempt else "unknown"),
+        )
     log = replace(log, start_record=record, removals=removals)
     return replace(log, findings=(*log.findings, *_report_losses(log)))
 

@@ -139,7 +139,7 @@ def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
         if not layout.is_topic_name(topic) or (declared is None and not has_original):
             continue
         view = view_of_one_folder(evidence, Rename(folder, topic))
-        view_plan = startup.plan(view, None, plan.as_of)
+        view_plan = startup.replan(view, plan)
         # The view reports each record that names ``folder`` as a mismatch. If there is one, this is
         # no copy, but a topic in which some records have a damaged name.
         if all(it.detail.get("found_topic") != folder for it in view_plan.findings):

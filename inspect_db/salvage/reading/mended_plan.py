@@ -40,7 +40,7 @@ def mend_plan(
         return plan
     entries = filter(None, map(evidence.get, patches))
     view = PatchedView(evidence, (PatchedLog(it, sorted(patches[it.path])) for it in entries))
-    mended = startup.plan(view, config, plan.as_of)
+    mended = startup.replan(view, plan, config)
     findings = [it for it in plan.findings if it.code == RECORD_CHANGED]
     findings += (it for it in mended.findings if it.code != RECORD_CHANGED)
     partitions = {

@@ -327,7 +327,7 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     # topic after another.
     if whole_definition_rules:
         for index, definition in enumerate(definitions):
-            _with_topic_position(data, items, index, partial(_check_required, definition))
+            _with_topic_position(data, items, index, partial(check_required, definition))
     definitions_by_name: dict[str, TopicDefinition] = {}
     for index, definition in enumerate(definitions):
         _with_topic_position(
@@ -359,7 +359,7 @@ def _with_topic_position[Result](
         raise FormatError(error.code, text, position=position, **error.detail) from None
 
 
-def _check_required(definition: TopicDefinition) -> None:
+def check_required(definition: TopicDefinition) -> None:
     """Raise :class:`FormatError` if the revision, replication factor or lifecycle epoch is 0."""
     for code, value in (
         ("topic_revision_missing", definition.revision),
@@ -383,7 +383,7 @@ def validate_and_add(
     # The callers that pass True do not need this check: ``decode`` has run it for all topics
     # already, and ``encode`` lets ``normalize`` replace missing numbers with their defaults.
     if not whole_definition_rules:
-        _check_required(definition)
+        check_required(definition)
     normalized = normalize(definition)
     if whole_definition_rules:
         check_internal_contract(normalized)
@@ -431,7 +431,8 @@ def read_version_and_topic_names(data: bytes) -> tuple[int | None, tuple[str, ..
 
 #: Later upstream releases also write these members under version 3.
 _LATER_MEMBER: Final = re.compile(
-    rb'"(retention_time|instance_id|truncate_revision|truncate_epoch|aggregate_replay)"\s*:'
+    rb'"(retention_time|instance_id|truncate_revision|truncate_epoch|aggregate_replay'
+    rb'|snapshot_retention)"\s*:'
 )
 
 

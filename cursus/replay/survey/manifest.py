@@ -9,6 +9,7 @@ Source: docs/spec/manifest.md, sections 2.3, 3 and 4.1.
 """
 
 from dataclasses import dataclass, replace
+from typing import Final
 
 from cursus import layout
 from cursus.catalogue.findings import Finding, FormatError, finding
@@ -18,9 +19,14 @@ from cursus.formats.metadata import later_manifest
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.later_manifest import LaterManifest
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.replay.finding_limits import describe_wrong_type
+from cursus.replay.finding_limits import describe_wrong_type, format_names
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.verdicts import MANIFEST_STEP
+
+_UNKNOWN_ADVICE: Final = (
+    "Keep the file as it is. The broker that wrote it may be later than any that this release "
+    "knows, so check the directory with the tools of that broker."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +35,8 @@ class ManifestReplay:
 
     ``definitions`` is ``None`` if the manifest cannot be read. ``later`` is set for a valid
     manifest of a later release. This broker refuses it, but its topics are known.
+    ``writer_findings`` says what the later release itself does about its manifest. They are not
+    among ``findings``, which answer for this broker.
     """
 
     present: bool
@@ -37,6 +45,7 @@ class ManifestReplay:
     names_in_rejected_manifest: tuple[str, ...]
     findings: tuple[Finding, ...]
     later: LaterManifest | None = None
+    writer_findings: tuple[Finding, ...] = ()
 
     @property
     def by_name(self) -> dict[str, TopicDefinition]:
@@ -104,8 +113,18 @@ def _decode(data: bytes) -> ManifestReplay:
         manifest = topic_manifest.decode(data, whole_definition_rules=False)
     except FormatError as error:
         return _read_rejected_manifest(data, _report_decode_error(error, len(data)))
+    return ManifestReplay(
+        present=True,
+        version=topic_manifest.VERSION,
+        definitions=manifest.definitions,
+        names_in_rejected_manifest=(),
+        findings=_check_whole_definitions(manifest.definitions),
+    )
+
+
+def _check_whole_definitions(definitions: tuple[TopicDefinition, ...]) -> tuple[Finding, ...]:
     findings: list[Finding] = []
-    for definition in manifest.definitions:
+    for definition in definitions:
         try:
             # ``__consumer_offsets`` must have certain fixed settings.
             topic_manifest.check_internal_contract(definition)
@@ -130,13 +149,7 @@ def _decode(data: bytes) -> ManifestReplay:
             findings.append(
                 finding(error.code, layout.MANIFEST, message=error.message, topic=definition.name)
             )
-    return ManifestReplay(
-        present=True,
-        version=topic_manifest.VERSION,
-        definitions=manifest.definitions,
-        names_in_rejected_manifest=(),
-        findings=tuple(findings),
-    )
+    return tuple(findings)
 
 
 def _read_rejected_manifest(data: bytes, problem: Finding) -> ManifestReplay:
@@ -150,11 +163,38 @@ def _read_rejected_manifest(data: bytes, problem: Finding) -> ManifestReplay:
         content = later_manifest.decode(data)
     except FormatError as error:
         text = f"{problem.message}. Its topics are unknown: {error.message}"
-        return _reject_manifest(replace(problem, message=text), version, names)
+        rejected = _reject_manifest(replace(problem, message=text), version, names)
+        return replace(rejected, writer_findings=(_report_later_error(error, len(data)),))
     definitions = tuple(topic.definition for topic in content.topics.values())
     return replace(
-        _reject_manifest(problem, version, names), definitions=definitions, later=content
+        _reject_manifest(problem, version, names),
+        definitions=definitions,
+        later=content,
+        writer_findings=(*_report_unknown_members(content), *_check_whole_definitions(definitions)),
     )
+
+
+def _report_later_error(error: FormatError, size: int) -> Finding:
+    """Say why the manifest of a later release cannot be decoded."""
+    if error.code == "manifest_version_unsupported":
+        version = error.detail["version"]
+        return _report_unknown(error.code, f"the manifest has version {version}")
+    return replace(_report_decode_error(error, size), effect="refuses")
+
+
+def _report_unknown_members(content: LaterManifest) -> tuple[Finding, ...]:
+    names = sorted({name for _, name in content.unknown_members})
+    if not names:
+        return ()
+    text = f"the manifest has {format_quantity(len(names), 'field')} ({format_names(names)})"
+    return (_report_unknown("manifest_unknown_field", text),)
+
+
+def _report_unknown(code: str, text: str) -> Finding:
+    """Report what an even later release may have added, so that only it knows the effect."""
+    message = f"{text}, which this release does not know"
+    problem = finding(code, layout.MANIFEST, message=message, severity="warning", effect="unknown")
+    return replace(problem, step=MANIFEST_STEP, action=_UNKNOWN_ADVICE)
 
 
 def _reject_manifest(

@@ -112,13 +112,37 @@ def test_the_new_members_of_a_manifest_pass_under_both_versions(version):
         {"truncate_revision": 2, "truncate_epoch": 2, "lifecycle_epoch": 2},
         {"truncate_revision": 2, "truncate_epoch": 2, "lifecycle_epoch": 3, "revision": 3},
         {"policy": {"aggregate_replay": True}},
-        {"policy": {"auth_polizy": "acl"}},
+        {"policy": {"read_acm": ["alice"]}},
+        {"policy": {"partitioner": "fixed_hash_kez"}},
+        {"policy": {"snapshot_retention": "state"}},
+        {"event_sourcing": True, "policy": {"snapshot_retention": "stale"}},
+        {"event_sourcing": True, "policy": {"retention_hours": -1}},
+        {
+            "event_sourcing": True,
+            "policy": {"snapshot_retention": "state", "aggregate_replay": True},
+        },
         {"revision": 0},
-        {"new": 1},
     ],
 )
 def test_a_manifest_that_breaks_a_rule_is_refused(members):
     expect_format_error(later_manifest.decode, later.manifest(later.definition("t", **members)))
+
+
+def test_an_event_topic_of_a_later_manifest_keeps_its_limits_and_its_partitioner():
+    policy = {"retention_hours": 2, "retention_bytes": 9, "partitioner": "fixed_hash_key"}
+    topic = later.definition(
+        "t", event_sourcing=True, policy=policy | {"snapshot_retention": "state"}
+    )
+    decoded = later_manifest.decode(later.manifest(topic)).topics["t"]
+    assert {name: getattr(decoded.definition.policy, name) for name in policy} == policy
+    assert decoded.snapshot_retention == "state"
+
+
+def test_a_new_member_is_named_unless_it_replaces_one_that_is_always_written():
+    data = later.manifest(later.definition("t", new=1, policy={"quota": 5}))
+    assert later_manifest.decode(data).unknown_members == (("t", "new"), ("t", "quota"))
+    error = expect_format_error(later_manifest.decode, data.replace(b"auth_policy", b"other"))
+    assert error.message == 'topic "t": a policy has the field "other" instead of "auth_policy"'
 
 
 def test_a_manifest_of_an_unknown_version_is_not_decoded():

@@ -27,7 +27,8 @@ STARTUP_KEYS: Final = tuple(_KEYS.values())
 class StartupConfig:
     """The settings of a broker that affect its startup. A limit of ``None`` means no limit.
 
-    ``index_bytes`` is the full size of a new offset index.
+    ``index_bytes`` is the full size of a new offset index. ``retention_time`` is upstream's setting
+    ``log_retention_time_enabled``, and is ``None`` unless a configuration of upstream was read.
     """
 
     transactional_id_expiration_ms: int = DEFAULT_EXPIRATION_MS
@@ -35,6 +36,7 @@ class StartupConfig:
     max_partitions_per_topic: int | None = None
     max_partitions: int | None = None
     index_bytes: int = DEFAULT_INDEX_BYTES
+    retention_time: bool | None = None
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> StartupConfig:

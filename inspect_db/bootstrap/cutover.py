@@ -32,6 +32,9 @@ from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 
 STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
 START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
+_START_UPSTREAM: Final = replace(
+    START, action="Start upstream Cursus, which accepts a recovered directory."
+)
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
 _BUILT: Final = PlannedStep("build", "The recovered directory is already built.")
 NEW_SERIES_ADVICE: Final = "If you make nightly backups, run the next one with `--new-series`."
@@ -171,11 +174,19 @@ def format_input_options(
 
 
 def replace_command(
-    log_dir: str, source: str, archive: str, config: str | None, *, execute: bool = True
+    log_dir: str,
+    source: str,
+    archive: str,
+    config: str | None,
+    *,
+    execute: bool = True,
+    later_release: bool = False,
 ) -> str:
     """Return the ``replace`` command. With ``config``, it forecasts what retention deletes."""
     paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
     options = f" --config {quote(config)}" if config else ""
+    if later_release:  # the command reads a configuration as this project's broker does
+        options = " --delete-later-release"
     if execute:
         options += " --execute"
     return f"cursus replace {paths}{options}"
@@ -244,20 +255,23 @@ def list_steps(
     *,
     build: Sequence[PlannedStep] = (_BUILT,),
     older_release: bool = False,
+    later_release: bool = False,
     config: str | None = None,
 ) -> list[PlannedStep]:
     """The steps of a recovery. The verdict and ``recover`` differ only in the step ``build``.
 
-    ``settings`` are from the broker's configuration file ``config``.
+    ``settings`` are from the broker's configuration file ``config``. ``older_release`` and
+    ``later_release`` say who wrote ``log_dir``.
     """
     install = PlannedStep(
         "install",
         "Install the recovered directory, and archive the old one.",
-        replace_command(log_dir, paths.new_dir, paths.archive, config),
+        replace_command(log_dir, paths.new_dir, paths.archive, config, later_release=later_release),
     )
 
     def list_rest(offset_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
-        return list_steps_after_replace(offset_steps, older_release=older_release)
+        steps = list_steps_after_replace(offset_steps, older_release=older_release)
+        return [_START_UPSTREAM if later_release and it == START else it for it in steps]
 
     warning = warn_of_passed_records(offsets.passed_records)
     rest = list_rest(_plan_restoring(paths, settings, offsets, warning))

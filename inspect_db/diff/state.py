@@ -31,7 +31,7 @@ from inspect_db.values import from_name
 _TOPIC_COLUMNS: Final = (
     "state lifecycle_epoch declared_partitions revision replication_factor idempotent "
     "event_sourcing cleanup_policy partitioner auth_policy retention_hours retention_bytes "
-    "instance_id"
+    "instance_id aggregate_replay snapshot_retention"
 )
 _ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _TRANSACTION_COLUMNS: Final = "state producer producer_epoch revision staged_records staged_offsets"

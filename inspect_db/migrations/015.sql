@@ -1,4 +1,4 @@
--- adds: group_lives(grown_from) restores(kind) removals
+-- adds: group_lives(grown_from) restores(kind) removals topics(snapshot_retention)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length
@@ -114,3 +114,9 @@ update findings set action = iif(
     replace(action, ' If you have a backup, pass it with `--fill-from`.', '')
 )
 where action glob '*--fill-from*';
+
+-- No earlier release could decode a manifest with this setting, so no stored topic has it.
+alter table topics add snapshot_retention text;
+
+-- The snapshot file of later upstream releases can be the only trace of an aggregate.
+update files set class = 'client_data' where kind = 'aggregate_snapshots_v2';

@@ -39,6 +39,7 @@ _STEPS: Final[dict[FileKind, Step]] = {
     FileKind.AGGREGATE_INDEX: CHECKPOINTS_STEP,
     FileKind.AGGREGATE_KEYS: CHECKPOINTS_STEP,
     FileKind.AGGREGATE_SNAPSHOTS: CHECKPOINTS_STEP,
+    FileKind.AGGREGATE_SNAPSHOTS_V2: CHECKPOINTS_STEP,
 }
 #: Kinds of entries that are reported if they exist, with the code and the message.
 _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {

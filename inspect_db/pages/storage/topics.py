@@ -166,7 +166,7 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
         "partitions_on_disk, replication_factor, idempotent, event_sourcing, cleanup_policy, "
         "partitioner, auth_policy, retention_hours, retention_bytes, read_acl, write_acl, "
         "min_in_sync_replicas, instance_id, truncate_revision, truncate_epoch, aggregate_replay, "
-        "retention_time from topics where topic = ?",
+        "retention_time, snapshot_retention from topics where topic = ?",
         (name,),
     )
     for key in ("read_acl", "write_acl"):

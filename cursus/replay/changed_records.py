@@ -15,7 +15,15 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from cursus.catalogue.findings import Finding, finding
-from cursus.formats.segment.record_checksums import INTACT, ChecksumFile, Slots, States
+from cursus.formats.segment.columns import ExtendedColumns
+from cursus.formats.segment.record_checksums import (
+    CHANGED,
+    INTACT,
+    UNCHECKED,
+    ChecksumFile,
+    Slots,
+    States,
+)
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.copied_folders import MISMATCH, find_origin
 from cursus.replay.finding_limits import MAX_FINDINGS
@@ -74,7 +82,11 @@ def check_batch(file: ChecksumFile, batch: RecordBatch) -> tuple[States, Slots]:
     """Return the state and the slot of each record of a batch."""
     frames = batch.frames()
     slots = file.look_up(frames.offsets, frames.positions)
-    return slots.check(frames.data, frames.starts, frames.lengths), slots
+    states = slots.check(frames.data, frames.starts, frames.lengths)
+    # A later upstream broker keeps the file when it truncates a log, and then reuses its offsets.
+    if (states == CHANGED).any() and isinstance(columns := batch.columns(), ExtendedColumns):
+        states[columns.generation > 2] = UNCHECKED
+    return states, slots
 
 
 class ChangedFrame(NamedTuple):

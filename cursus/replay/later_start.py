@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import Effect, Finding, Severity, finding
 from cursus.formats.consumer_offsets.later_records import LIFECYCLE
@@ -23,6 +24,8 @@ from cursus.replay.checks.checkpoints import HwmCheckpoint
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import is_unsynced_tail
+from cursus.replay.startup_config import StartupConfig
+from cursus.replay.survey.manifest import ManifestReplay
 
 _EFFECTS: Final[frozendict[str, Effect]] = frozendict(
     # The writer reads every segment, and requires offsets without gaps unless it has compacted.
@@ -69,6 +72,13 @@ def is_writer_evident(findings: Iterable[Finding]) -> bool:
 def erases_records(item: Finding) -> bool:
     """Would the writer's start destroy data that is still in the files?"""
     return _ERASES in item.detail
+
+
+def check_manifest(manifest: ManifestReplay, config: StartupConfig) -> Iterator[Finding]:
+    """Yield the problems that only the writer has with a manifest."""
+    yield from manifest.writer_findings
+    if manifest.later and manifest.later.retention_time and config.retention_time is False:
+        yield finding("retention_time_not_enabled", layout.MANIFEST)
 
 
 class WriterRules:

@@ -52,7 +52,7 @@ def check_later_log_start(
     is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
     if later_topic is not None and later_topic.definition.event_sourcing:
         # Its retention removes events that a snapshot covers, if the topic has ever asked for that.
-        may_reclaim = later_topic.additions().get("snapshot_retention") == "state"
+        may_reclaim = later_topic.snapshot_retention == "state"
         is_exempt = later_topic.definition.revision == 1 and not may_reclaim
     removals = record.list_below(log.log_start) if record else ()
     explained = removals[-1].end if removals else 0

@@ -251,14 +251,19 @@ _DECODER: Final = msgspec.json.Decoder(GroupRecord)
 
 
 def decode(payload: bytes) -> GroupRecord:
-    """Decode a record without checking its rules. Raises :class:`FormatError`."""
+    """Decode a record without checking its rules.
+
+    Raises :class:`FormatError`, with the code ``unknown_field`` for a member that is not known.
+    """
     try:
         canonical_json.parse(payload)  # refuses duplicate keys and deep nesting
         record = _DECODER.decode(payload)
         # Parse the timestamp now, so that an invalid one is refused here.
         _ = record.written_at
     except (canonical_json.JsonError, msgspec.MsgspecError, ValueError) as error:
-        raise FormatError("invalid_json", shorten(str(error))) from None
+        reason = shorten(str(error))
+        is_unknown = reason.startswith("Object contains unknown field")
+        raise FormatError("unknown_field" if is_unknown else "invalid_json", reason) from None
     if record.version not in TYPES:
         raise FormatError("unsupported_record_version", f"version {record.version} is unknown")
     numbers = [item.offset or 0 for item in record.list_partitions()]

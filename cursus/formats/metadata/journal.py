@@ -278,6 +278,11 @@ _VERSION_1_ENVELOPE: Final = Table(
     delta="any",
     next_producer_epoch="any",
 )
+#: Members that later releases have added, and that change no record and no offset for a reader.
+_IGNORED_MEMBERS: Final = {
+    _MESSAGE.description: ("AppendTimeMS", "LeaderEpoch"),
+    _OFFSETS.description: ("ownership", "marker_included"),
+}
 
 
 def _misspelling_error(name: str, table: Table) -> FormatError | None:
@@ -296,7 +301,10 @@ _FAST_READER: Final = FastReader(_ENVELOPE)
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A decoded payload. It contains either a transaction, a delta or a watermark."""
+    """A decoded payload. It contains either a transaction, a delta or a watermark.
+
+    ``unknown_members`` has the names that no known release writes, from all levels of the payload.
+    """
 
     version: int
     kind: FrameKind
@@ -336,11 +344,16 @@ def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})
         raise error.with_code("journal_payload_json_invalid") from None
     if not isinstance(value, dict):
         raise FormatError("journal_payload_json_invalid", "the payload is not an object")
-    members = _READER.read_object(
-        value, _VERSION_1_ENVELOPE if versions == {VERSION} else _ENVELOPE
-    )
-    unknown_members = tuple(name for name in value if name not in _ENVELOPE.members)
-    return _build_envelope(members, unknown_members, versions)
+    unknown_members: dict[str, None] = {}
+
+    def note_unknown(name: str, table: Table) -> FormatError | None:
+        if name not in _IGNORED_MEMBERS.get(table.description, ()):
+            unknown_members[name] = None
+        return _misspelling_error(name, table)
+
+    table = _VERSION_1_ENVELOPE if versions == {VERSION} else _ENVELOPE
+    members = Reader(_READER.type_error_code, note_unknown).read_object(value, table)
+    return _build_envelope(members, tuple(unknown_members), versions)
 
 
 def _build_envelope(

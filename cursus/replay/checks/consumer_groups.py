@@ -257,6 +257,13 @@ class ConsumerReplay:
         text = f"internal metadata partition {partition} returned offset {offset} before {expected}"
         self._tracker.reject(location, code, text, found=offset, previous=expected - 1)
 
+    def _reject_undecodable(
+        self, row: ConsumerRow, location: RecordLocation, error: FormatError
+    ) -> None:
+        row.disposition, row.code = "rejected", error.code
+        text = f"decode internal metadata {row.place}: {error.message}"
+        self._tracker.note_failure(location, error.code, text)
+
     def _report_later_version(self, row: ConsumerRow, location: RecordLocation) -> None:
         if row.later is not None:
             self._tracker.add_finding(
@@ -486,20 +493,16 @@ class ConsumerReplay:
         This hook gets each live record that is in order and not part of a ``Run``. The record that
         it returns is applied as a registration or a tombstone.
         """
-        where = f"partition={row.log_partition} offset={row.log_offset}"
         try:
             record = consumer_records.decode(payload)
         except FormatError as error:
             self.keep_undecodable(row, error, payload)
-            self._tracker.note_failure(
-                location, error.code, f"decode internal metadata {where}: {error.message}"
-            )
             self.report_undecodable(row, location, error)
             return None
         if row.key != record.key().encode():
             row.disposition, row.code = "rejected", "record_key_mismatch"
             row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
-            text = f"internal metadata key mismatch {where}"
+            text = f"internal metadata key mismatch {row.place}"
             self._tracker.reject(
                 location, row.code, text, group=record.group, expected=record.key()
             )
@@ -531,12 +534,12 @@ class ConsumerReplay:
     def report_undecodable(
         self, row: ConsumerRow, location: RecordLocation, error: FormatError
     ) -> None:
-        """Mark a live record that cannot be decoded as rejected, and add its findings.
+        """Reject a live record that cannot be decoded, and add its findings.
 
-        This hook runs after :meth:`keep_undecodable`, when the status already has the failure.
+        This hook runs after :meth:`keep_undecodable`.
         """
         facts = {} if row.form is None else {"shape": row.form}
-        row.disposition, row.code = "rejected", error.code
+        self._reject_undecodable(row, location, error)
         reason = error.message.removeprefix("decode consumer metadata ")
         text = f"the record at offset {row.log_offset} is not valid: {reason}"
         text = text if row.unversioned is None else _UNVERSIONED_MESSAGE

@@ -46,6 +46,11 @@ Disposition = Literal[
     "snapshot_fenced_epoch",  # its group now has another epoch
     "snapshot_stale_revision",  # the registration already has newer offsets
     "snapshot_equals_initial",  # the registration already has these offsets
+    # The next four occur only if the replay answers for a later upstream broker.
+    "state_current",  # the members, or the reserved offsets, that its group has now
+    "state_superseded",  # those of an earlier revision or epoch
+    "transactional",  # a marker or the offsets of a transaction, for which the journal counts
+    "unknown",  # it has a member or a version that the inspector does not know
     "rejected",  # a broker refuses to start because of it
     "evidence",  # no broker reads it; it is only kept for the inspector
 ]
@@ -116,6 +121,11 @@ class ConsumerRow:
     def form(self) -> str | None:
         """The format of a record without a version, or ``None`` for any other record."""
         return self.unversioned.form if self.unversioned else None
+
+    @property
+    def place(self) -> str:
+        """Where the record is, in the words of a broker's status."""
+        return f"partition={self.log_partition} offset={self.log_offset}"
 
     @classmethod
     def at(

@@ -87,12 +87,17 @@ class StatusTracker:
         self._scanning = True
         self._lifecycles: list[_SortKey] = []
         self._orphans: list[_SortKey] = []
+        self._others: list[_SortKey] = []
         self._findings: list[tuple[_SortKey, Finding]] = []
         self._limit = FindingLimit()
 
     def count_lifecycle(self, location: RecordLocation) -> None:
         """Count a registration or a tombstone."""
         self._lifecycles.append(location.sort_key())
+
+    def count_other(self, location: RecordLocation) -> None:
+        """Count a record of a later release that is neither a lifecycle record nor a snapshot."""
+        self._others.append(location.sort_key())
 
     def count_orphan(self, location: RecordLocation) -> None:
         """Count an outdated or repeated record. After the scan, use :meth:`count_unused`."""
@@ -110,17 +115,18 @@ class StatusTracker:
         self._findings.sort(key=lambda entry: entry[0])
         status = self.status
         location = self._failed_at
-        records_without_type = 0
+        records_without_type = len(self._others)
         if self.failure is not None and location is not None:
             code = self.failure.code
             failure_key = location.sort_key(code)
             self._lifecycles = [key for key in self._lifecycles if key <= failure_key]
             self._orphans = [key for key in self._orphans if key <= failure_key]
+            records_without_type = sum(key < failure_key for key in self._others)
             live_records = location.records_before_batch + location.address.row
             if code != "record_offset_not_increasing":
                 live_records += 1  # a broker has already counted the failed record as replayed
                 if code not in _AFTER_COUNTING:
-                    records_without_type = 1
+                    records_without_type += 1
         status.replayed_records = live_records
         status.registration_records = len(self._lifecycles)
         # Snapshots are not reported one by one. They are all the remaining records.

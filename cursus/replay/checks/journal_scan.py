@@ -132,11 +132,13 @@ def scan_journal(
     *,
     summarize_finished: bool = False,
     start: int = 0,
+    checks_torn_tail: bool = False,
 ) -> JournalScan:
     """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception.
 
     With ``summarize_finished``, finished transactions do not keep the content of their records.
-    The frames before the position ``start`` are left out.
+    The frames before the position ``start`` are left out. A later release cuts every apparent torn
+    tail off. With ``checks_torn_tail``, its scan also tells whether that loses complete frames.
     """
     scan = JournalScan(size, summarize_finished)
     position = start
@@ -148,8 +150,9 @@ def scan_journal(
             position = next_position
         if scan.problem is not None:
             _find_frames_after_problem(source, scan)
-            if not _detect_text_mode_copy(source, scan):
-                _check_torn_tail(source, scan, profile)
+            is_text_mode_copy = _detect_text_mode_copy(source, scan)
+            if not is_text_mode_copy and (profile == THIS_RELEASE or checks_torn_tail):
+                _check_torn_tail(source, scan)
     except _FileShrankError:
         scan.problem = JournalProblem(
             "file_changed_while_reading",
@@ -315,10 +318,10 @@ def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
     return True
 
 
-def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None:
+def _check_torn_tail(source: ByteSource, scan: JournalScan) -> None:
     """Withdraw the ``repair`` of ``scan.problem`` if truncating could lose a complete frame."""
     problem = scan.problem
-    if problem is None or not problem.repair or profile != THIS_RELEASE:
+    if problem is None or not problem.repair:
         return
     position = problem.position
     reason = ""

@@ -2,7 +2,8 @@
 
 This broker reads only records of version 1, and refuses to start on any other. The inspector must
 still show the groups and offsets that the later release would load. :class:`LaterReplay` therefore
-reports the refusal like its base class, but builds the groups by the later rules.
+reports the refusal like its base class, but builds the groups by the later rules. Its subclass in
+``writer_groups`` also has the status and the findings of the later release.
 
 Version 1 has three types of records. A *registration* creates a group for one topic, with a
 partition count and a new epoch. A *tombstone* deletes the group. A *snapshot* holds its committed
@@ -43,6 +44,7 @@ from cursus.replay.rows.snapshot_runs import Run
 
 #: Reasons to reject a record that do not depend on its version.
 _IN_EVERY_RELEASE: Final = frozenset({"lifecycle_conflict", "record_offset_not_increasing"})
+_ABOUT_ONE_TOPIC: Final = frozenset({"group_topic_missing", "group_partition_count_differs"})
 #: The versions of a lifecycle record, by the rebalance protocol of its group.
 _EAGER_LIFECYCLE: Final = 4
 _COOPERATIVE_LIFECYCLE: Final = 6
@@ -53,6 +55,7 @@ class LaterRow:
     """A record of version 2 or later. ``record`` is ``None`` if its fields cannot be decoded.
 
     ``problem`` says why a later release would not accept it, or that its version is unknown.
+    ``is_unknown`` means that the problem is only a member or a version that we do not know.
     ``current`` is true for the registration, lifecycle and reservations that a group now has.
     """
 
@@ -61,6 +64,7 @@ class LaterRow:
     record: GroupRecord | None
     problem: str | None
     current: bool = False
+    is_unknown: bool = False
 
     @property
     def valid_record(self) -> GroupRecord | None:
@@ -120,6 +124,7 @@ class LaterReplay(ConsumerReplay):
                 other.message if is_known_version else f"version {row.later.version} is unknown"
             )
             later_row = LaterRow(row, payload, record=None, problem=problem)
+            later_row.is_unknown = other.code == "unknown_field" or not is_known_version
         self._later_rows[row.path, row.position] = later_row
         version_2 = later_row.valid_record if row.later.version == 2 else None
         if version_2 is not None and version_2.type != SNAPSHOT:
@@ -146,13 +151,16 @@ class LaterReplay(ConsumerReplay):
     ) -> None:
         """Report a valid later record with this broker's error code, but not as invalid."""
         later_row = self._later_rows.get((row.path, row.position))
-        if later_row is None or later_row.record is None or later_row.problem:
+        if row.payload == control_record.PAYLOAD:
+            format_name = "transaction markers in consumer metadata"
+            text = f"the record at offset {row.log_offset} is a transaction marker"
+        elif later_row is not None and (record := later_row.valid_record):
+            format_name = f"consumer metadata version {record.version}"
+            text = f"the record at offset {row.log_offset} has {format_name}"
+        else:
             super().report_undecodable(row, location, error)
             return
-        row.disposition, row.code = "rejected", error.code
-        record = later_row.record
-        format_name = f"consumer metadata version {record.version}"
-        text = f"the record at offset {row.log_offset} has {format_name}"
+        self._reject_undecodable(row, location, error)
         self._tracker.add_finding(location, error.code, text, later_format=format_name)
         self._report_later_version(row, location)
 
@@ -164,6 +172,8 @@ class LaterReplay(ConsumerReplay):
         self._apply_later_registrations(groups)
         self._add_unregistered_groups(groups, deleted)
         groups |= self._build_unversioned_groups()
+        for kind in (LIFECYCLE, RESERVATIONS):
+            self._mark_current(kind, groups)
         return {name: groups[name] for name in sorted(groups, key=name_sort_key)}, deleted
 
     def _apply_later_registrations(self, groups: Mapping[str, GroupState]) -> None:
@@ -244,7 +254,7 @@ class LaterReplay(ConsumerReplay):
         result = super().finish(declared=declared, bounds=bounds, storage_failure=storage_failure)
         if not (self.uses_later_rules or self._later_rows):
             return result
-        # Most findings about a group assume one topic and a partition count. These groups differ.
+        # Two findings about a group assume one topic and a partition count. These groups differ.
         exempt_groups = {
             *self._allowed_partitions,
             *(name for name, group in result.groups.items() if not group.epoch),
@@ -252,12 +262,8 @@ class LaterReplay(ConsumerReplay):
         findings = tuple(
             item
             for item in result.findings
-            if item.effect == "refuses"
-            or item.code == "newer_record_version"
-            or item.detail.get("group") not in exempt_groups
+            if item.code not in _ABOUT_ONE_TOPIC or item.detail["group"] not in exempt_groups
         )
-        for kind in (LIFECYCLE, RESERVATIONS):
-            self._mark_current(kind, result.groups)
         values: dict[str, Any] = {item.name: getattr(result, item.name) for item in fields(result)}
         values["findings"] = findings
         doubt = next(self._list_uncertainties(result.groups), None)
@@ -316,7 +322,7 @@ class LaterReplay(ConsumerReplay):
         # Later releases also write transaction markers to this log, which this broker cannot
         # decode.
         is_transaction_marker = row.payload == control_record.PAYLOAD
-        rejected = row.disposition == "rejected" and not is_transaction_marker
+        rejected = row.disposition in {"rejected", "unknown"} and not is_transaction_marker
         return row.code if rejected else None
 
 

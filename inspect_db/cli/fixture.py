@@ -119,10 +119,7 @@ def new(
     """
     capture.require_new(name, Path(into), log_dir)
     description = Description(title, kind, why)
-    with (
-        judgement.open_and_check(log_dir, config, as_of, for_writer=False) as (evidence, plan),
-        stage("drafting"),
-    ):
+    with judgement.open_and_check(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
         folder = capture.draft(
             name,
             Path(into),

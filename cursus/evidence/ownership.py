@@ -287,9 +287,9 @@ def later_formats(plan: Plan, owners: Ownership) -> Sequence[str]:
 def explain_later_release(formats: Sequence[str]) -> str:
     """Return the reason not to empty a directory that has :func:`later_formats`."""
     return (
-        f"a later release of Cursus wrote this directory ({', '.join(formats[:3])}). This is "
-        "not damage: start that release. This release may be unable to save the records. "
-        "If you no longer need the data, add --delete-later-release"
+        f"a later release of Cursus wrote this directory ({', '.join(formats[:3])}). Run "
+        "`inspect-db verdict`, which says whether that release can safely start on it. "
+        "If you have recovered the data, or no longer need it, add --delete-later-release"
     )
 
 

@@ -5,10 +5,13 @@ both reach the same verdict.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final
 
 from cursus.settings.table import DEFAULTS, Config
+
+if TYPE_CHECKING:
+    from cursus.settings.load import LoadedConfig
 
 DEFAULT_EXPIRATION_MS: Final = DEFAULTS.transactional_id_expiration_ms
 DEFAULT_INDEX_BYTES: Final = DEFAULTS.log_index_size_bytes
@@ -47,6 +50,13 @@ class StartupConfig:
     def from_config(cls, config: Config) -> StartupConfig:
         """Take the effective values of a broker, including its default limits."""
         return cls(**{name: getattr(config, key) for name, key in _KEYS.items()})
+
+    @classmethod
+    def from_file(cls, loaded: LoadedConfig) -> StartupConfig:
+        """Take the values of a file. The default limits of this broker are not upstream's."""
+        if loaded.is_for_upstream:
+            return replace(cls.from_settings(loaded.explicit), retention_time=loaded.retention_time)
+        return cls.from_config(loaded.config)
 
     def to_settings(self) -> dict[str, int]:
         """Return the values that are set, by their keys in the configuration of a broker."""

@@ -25,9 +25,10 @@ from cursus.console.terminal import format_quantity, format_range
 from cursus.formats import timestamps
 from cursus.replay import partial
 from cursus.replay.changed_records import RECORD_CHANGED
+from cursus.replay.later_start import erases_records
 from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
 from cursus.replay.openings import Action
-from cursus.replay.release import Release, is_only_about_format
+from cursus.replay.release import WRITER, WRITER_NOTE, Release, is_only_about_format
 from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup, with_possible_loss
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
@@ -69,13 +70,25 @@ _LEAVES_GAP: Final = (
     "STARTS WITH DAMAGE",
     "a broker starts, but a log has lost records at its end, so new records follow a gap.",
 )
+ERASES: Final = (
+    "STARTS, BUT ERASES RECORDS",
+    "do not start a broker before a recovery: it would erase records that are still in the files.",
+)
+_REFUSES_AND_ERASES: Final = (
+    "REFUSES",
+    "a broker does not start on this directory, and trying can erase records that are still there.",
+)
+_UNKNOWN_TO_US: Final = (
+    "UNDETERMINED",
+    "it is unknown whether a broker starts, because a file is unreadable or has unknown content.",
+)
 #: The code of a record whose transaction has no marker, and is not going to get one.
 LOST_MARKER: Final = "txn_record_unresolved"
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 # Codes which say that the input is only a part of a log directory.
 _PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
-#: The codes of the findings that :func:`headline` needs beside the first cause.
-HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES | {RECORD_CHANGED}
+#: The codes of the findings that :func:`headline` needs beside the first cause and the losses.
+HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES | {RECORD_CHANGED, WRITER_NOTE}
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -115,10 +128,22 @@ class CheckResult(Protocol):
 def headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    Damage gets the headline ``DOUBTFUL`` if no finding proves it.
+    The sentence names the broker, if the verdict answers for a later upstream release.
     """
+    title, sentence = _choose_headline(verdict, findings)
+    if not Release.of(findings).is_judged_by_writer:
+        return title, sentence
+    if (title, sentence) == HEADLINES["undetermined"]:
+        title, sentence = _UNKNOWN_TO_US
+    return title, sentence.replace("a broker", WRITER)
+
+
+def _choose_headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
+    """Damage gets the headline ``DOUBTFUL`` if no finding proves it."""
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
+    if any(map(erases_records, findings)):
+        return _REFUSES_AND_ERASES if verdict == "refuses" else ERASES
     if find_signs_of_loss(findings):
         verdict = with_possible_loss(verdict)
     if verdict != "starts_with_damage":
@@ -184,11 +209,14 @@ def format_opening(
 ) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
     # There is a notice if an older or a later release wrote the directory.
-    if notice := Release.of(result.findings).notice:
-        yield safe_text(notice)
+    release = Release.of(result.findings)
+    if release.notice and not release.is_judged_by_writer:
+        yield safe_text(release.notice)
         yield ""
     yield format_headline(result)
     yield from _announce_blocked_consumers(result)
+    if release.is_judged_by_writer:
+        yield safe_text(release.notice)
     yield ""
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND

@@ -100,6 +100,11 @@ def _find_entries(
             yield Entry(name, None, node)
 
 
+def is_retention_time(name: str) -> bool:
+    """Is this the setting with which upstream Cursus stores the append time in each record?"""
+    return _normalize(name).removeprefix("broker") == "logretentiontimeenabled"
+
+
 def find_intended(name: str) -> str | None:
     """Return the key that an unknown name was probably meant to be."""
     if key := _CANONICAL_KEYS.get(_normalize(f"broker.{name}")):

@@ -26,13 +26,17 @@ REJECTED: Final = "a broker does not start with this configuration"
 class LoadedConfig:
     """A loaded configuration, with the source of each value and warnings for the log.
 
-    Only :func:`load_to_predict` returns one that has ``problems``.
+    Only :func:`load_to_predict` returns one that has ``problems``. The fields after that matter
+    only if the file ``is_for_upstream``; see :class:`Reader`.
     """
 
     config: Config
     sources: Mapping[str, str]
     warnings: tuple[str, ...] = ()
     problems: tuple[Problem, ...] = ()
+    unused_names: tuple[str, ...] = ()
+    retention_time: bool = False
+    is_for_upstream: bool = False
 
     @property
     def explicit(self) -> dict[str, Any]:
@@ -53,13 +57,13 @@ def load(
     """
     reader = Reader()
     given = _read_sources(reader, options, environment, file or environment.get("CONFIG_PATH"))
-    return _refuse_problems(_assemble(reader, given))
+    return refuse_problems(_assemble(reader, given))
 
 
 def load_arguments(arguments: Mapping[str, object]) -> Config:
     """Load settings that a program gives by their keys. Raises :class:`ConfigError`."""
     reader = Reader()
-    return _refuse_problems(_assemble(reader, reader.read_arguments(arguments))).config
+    return refuse_problems(_assemble(reader, reader.read_arguments(arguments))).config
 
 
 def load_to_predict(
@@ -102,9 +106,10 @@ def read_valid_settings(file: str) -> dict[str, Any]:
     return {key: given.value for key, given in Reader().read_file(file).items()}
 
 
-def _refuse_problems(loaded: LoadedConfig) -> LoadedConfig:
+def refuse_problems(loaded: LoadedConfig, prefix: str = "") -> LoadedConfig:
+    """Return ``loaded``, or raise a :class:`ConfigError` with all its problems."""
     if loaded.problems:
-        raise _build_error(loaded.problems)
+        raise _build_error(loaded.problems, prefix)
     return loaded
 
 
@@ -238,7 +243,14 @@ def _assemble(
     # A setting with a problem has its default now, so what follows from that is no news.
     unknown = {key for problem in reader.problems for key in problem.keys}
     problems = [*reader.problems, *(it for it in mismatches if unknown.isdisjoint(it.keys))]
-    return LoadedConfig(config, frozendict(sources), tuple(reader.warnings), tuple(problems))
+    return LoadedConfig(
+        config,
+        frozendict(sources),
+        tuple(reader.warnings),
+        tuple(problems),
+        tuple(reader.unused_names),
+        reader.retention_time,
+    )
 
 
 def _reconcile(config: Config) -> Config:

@@ -8,7 +8,7 @@ Source: docs/spec/broker.md, sections 6.1 and 6.2.
 import os
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -42,6 +42,10 @@ class Reader:
 
     problems: list[Problem] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    #: For a file of upstream Cursus: the keys that are unknown or unusable here, and its setting
+    #: ``log_retention_time_enabled``.
+    unused_names: list[str] = field(default_factory=list)
+    retention_time: bool = False
     _unknown_variables: dict[str, str] = field(default_factory=dict, repr=False)
 
     def read_options(self, options: Mapping[str, str]) -> dict[str, Given]:
@@ -70,6 +74,9 @@ class Reader:
                 self._note_unknown_key(name, node, place=f"{path}: ")
             elif key == keys.NO_EFFECT:
                 self.warnings.append(f"{path}: {name} has no effect in this broker")
+                if keys.is_retention_time(name):
+                    with suppress(ConfigError):
+                        self.retention_time = parse_boolean(node.text())
             elif key in first_names:
                 message = f"{path}: {key} is set twice, as {first_names[key]} and as {name}"
                 self.problems.append(Problem(message, (key,)))
@@ -81,6 +88,8 @@ class Reader:
                     else:
                         value = from_node(SETTINGS[key], node)
                         found[key] = self._accept(key, value, f"file {path}")
+        accepted = {*found, keys.NO_EFFECT, keys.CLUSTER_MODE_KEY}
+        self.unused_names += (name for name, key, _ in entries if key not in accepted)
         return found
 
     def read_variables(self, environment: Mapping[str, str]) -> dict[str, Given]:

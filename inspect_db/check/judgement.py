@@ -338,7 +338,8 @@ def read_headline(connection: SqlConnection) -> tuple[str, str]:
     """Return the headline and its sentence for the verdict of a database."""
     (verdict,) = connection.execute("select verdict from build").fetchone()
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
-    is_needed = f"code in ({codes}) or finding_id = (select first_cause from build)"
+    is_first_cause = "finding_id = (select first_cause from build)"
+    is_needed = f"code in ({codes}) or effect = 'data_missing' or {is_first_cause}"
     return verdict_text.headline(verdict, list(_read_findings(connection, is_needed)))
 
 

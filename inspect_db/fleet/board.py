@@ -17,8 +17,9 @@ from typing import Any, Final
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import find_backup_change
 from cursus.formats import timestamps
+from cursus.replay.later_start import erases_records
 from cursus.replay.losses import find_signs_of_loss
-from cursus.replay.release import Release
+from cursus.replay.release import WRITER, Release
 from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
 from inspect_db.failure import Failure
@@ -121,8 +122,13 @@ def _build_line(
     cause = judgement.first_cause
     doubts = _list_doubts(task, judgement, built_at, exported)
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
-    if (age := Release.of(judgement.findings).age) != "current":
-        reasons.append(f"{'an older' if age == 'older' else 'a later'} release wrote it")
+    if any(map(erases_records, judgement.findings)):
+        reasons.insert(0, "DO NOT START: that erases records")
+    release = Release.of(judgement.findings)
+    if release.is_judged_by_writer:
+        reasons.append(f"judged for {WRITER}")
+    elif release.age != "current":
+        reasons.append(f"{'an older' if release.age == 'older' else 'a later'} release wrote it")
     notes = []
     if built_at and task.build_only_options:
         notes.append(

@@ -61,6 +61,8 @@ def _can_install(backup: Backup, context: CommandContext) -> bool:
     source, plan = backup.source, backup.plan
     if source is None or source.kind != "directory" or context.is_copy:
         return False
+    if context.is_for_upstream or plan.release.age == "later":
+        return False  # the command judges by this project's broker
     # One command cannot unpack an archive inside an archive. In that case, the backup's path in the
     # outer archive differs from the path to which it was extracted.
     unpackable = source.location.path.endswith(_get_path_in_archive(backup))

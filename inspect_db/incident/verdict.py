@@ -11,6 +11,7 @@
 The JSON format is stable::
 
     {"log_dir", "as_of", "verdict", "startup_verdict", "in_use", "release",
+     "broker", "broker_rules", "own_broker_verdict", "start_erases_records",
      "checked_records", "unchecked_records",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
@@ -66,10 +67,11 @@ from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.host.process_limit import explain_thread_limit
 from cursus.replay import verdict_text
 from cursus.replay.interfaces import Evidence
+from cursus.replay.later_start import erases_records
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
-from cursus.replay.release import Release
+from cursus.replay.release import WRITER_RULES, Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.backup_directory import is_backup
@@ -248,6 +250,7 @@ def assess_safely(
             same_topics=same_topics,
             is_only_a_check=is_only_a_check,
             no_backups=no_backups,
+            is_for_upstream=plan.release.is_judged_by_writer,
         )
         with stage("computing the impact"), explain_thread_limit(Failure):
             result = assess(evidence, plan, config, context)
@@ -343,13 +346,18 @@ def outcome_json(outcome: FileOutcome) -> dict[str, Any]:
 def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
     """The whole verdict as a JSON object."""
     judgement = Judgement.of(judgement) if isinstance(judgement, Plan) else judgement
+    release = Release.of(judgement.findings)
     return {
         "log_dir": judgement.log_dir,
         "as_of": timestamps.format_rfc3339(judgement.as_of),
         "verdict": judgement.verdict,
         "startup_verdict": judgement.startup_verdict,
         "in_use": judgement.in_use,
-        "release": Release.of(judgement.findings).age,
+        "release": release.age,
+        "broker": "upstream" if release.is_judged_by_writer else "own",
+        "broker_rules": WRITER_RULES if release.is_judged_by_writer else None,
+        "own_broker_verdict": "refuses" if release.is_judged_by_writer else judgement.verdict,
+        "start_erases_records": any(map(erases_records, judgement.findings)),
         "checked_records": judgement.checked_records,
         "unchecked_records": judgement.unchecked_records,
         "steps": [

@@ -67,6 +67,8 @@ class CommandContext:
     is_only_a_check: bool = False
     #: The user has turned off the configured backups, so each command must do that too.
     no_backups: bool = False
+    #: The operator runs a later upstream broker, whose files most of our commands cannot change.
+    is_for_upstream: bool = False
 
     @property
     def is_backup(self) -> bool:
@@ -353,7 +355,7 @@ def warn_of_older_broker(steps: Sequence[PlannedStep], plan: Plan) -> Sequence[P
         for log in (it.log for it in plan.partitions.values())
     )
     index = find_step(steps, "build", "repair", "decide", "rerun")
-    if not is_late or index == len(steps):
+    if not is_late or index == len(steps) or plan.release.is_judged_by_writer:
         return steps
     return add_notes(
         steps,
@@ -444,6 +446,9 @@ def build_orphan_steps(
 ) -> Iterator[PlannedStep]:
     """Yield the steps that save the records of an orphan and move its ``size`` bytes away."""
     output, _, move_command = _plan_archiving(context, topic, records, size)
+    remedy = "run `cursus restore` on the saved directory after you start the broker"
+    if context.is_for_upstream:
+        remedy = "use `inspect-db recover` instead of these steps"
     if records:
         yield PlannedStep(
             "save",
@@ -451,9 +456,7 @@ def build_orphan_steps(
             f"inspect-db salvage {quote(context.log_dir)} {quote_option('--topic', topic)} "
             f"-o {output} " + ACCEPT_INCOMPLETE,
         ).with_notes(
-            "after",
-            "If nobody has deleted this topic, run `cursus restore` on the saved directory after "
-            "you start the broker. That brings the topic back.",
+            "after", f"If nobody has deleted this topic, {remedy}. That brings the topic back."
         )
     yield PlannedStep("repair", f'Move "{topic}" out of the log directory.', move_command)
 
@@ -467,7 +470,7 @@ def build_delete_groups_steps(
     """
     readers = [group for group in groups if topic_matches(group.topic, topic)]
     names = sorted(group.name for group in readers if topic in {group.topic, *group.offsets})
-    if not names:
+    if not names or context.is_for_upstream:  # it is unknown whether that broker needs this
         return
     command = f"cursus topic delete{context.broker_option} {quote_operands(topic)}"
     reason = (
@@ -537,6 +540,8 @@ def _plan_archiving(
         f"cursus-storage orphan archive --log-dir {quote(context.log_dir)} "
         f"--archive-dir {quote(target)} --topic={quote(topic)}{copy_option} >/dev/null"
     )
+    if context.is_for_upstream:  # `cursus-storage` does not read its formats
+        move_command = f"mkdir -p {quote(target)} && mv {context.quote_path(topic)} {quote(target)}"
     return quote(output), quote(os.path.join(target, topic)), move_command
 
 
@@ -645,6 +650,7 @@ def build_recovery_steps(
         offsets,
         build=add_notes(build, "build", "after", *notes),
         older_release=older_release,
+        later_release=context.is_for_upstream,
         config=context.config,
     )
 
@@ -652,11 +658,12 @@ def build_recovery_steps(
 def build_start_empty_steps(context: CommandContext, size: int) -> Iterator[PlannedStep]:
     """Yield the steps that empty a directory of ``size`` bytes that has no topic to save."""
     target = quote(context.choose_new_path("archive", SpaceNeeded(moved=size)))
+    options = "--delete-later-release --execute" if context.is_for_upstream else "--execute"
     yield STOP
     yield PlannedStep(
         "install",
         "Archive the directory, and empty it.",
-        f"cursus replace --log-dir {quote(context.log_dir)} --archive {target} --execute",
+        f"cursus replace --log-dir {quote(context.log_dir)} --archive {target} {options}",
     ).with_notes("after", "It contains no application topics.")
     yield from (START, START_APPLICATIONS)
 

@@ -72,7 +72,7 @@ _LEAVES_GAP: Final = (
 )
 ERASES: Final = (
     "STARTS, BUT ERASES RECORDS",
-    "do not start a broker before a recovery: it would erase records that are still in the files.",
+    "a broker would erase records that are still in the files, so do not start it yet.",
 )
 _REFUSES_AND_ERASES: Final = (
     "REFUSES",
@@ -130,7 +130,7 @@ def headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
 
     The sentence names the broker, if the verdict answers for a later upstream release.
     """
-    title, sentence = _choose_headline(verdict, findings)
+    title, sentence = choose_headline(verdict, findings)
     if not Release.of(findings).is_judged_by_writer:
         return title, sentence
     if (title, sentence) == HEADLINES["undetermined"]:
@@ -138,8 +138,8 @@ def headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
     return title, sentence.replace("a broker", WRITER)
 
 
-def _choose_headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
-    """Damage gets the headline ``DOUBTFUL`` if no finding proves it."""
+def choose_headline(verdict: Verdict, findings: Sequence[Finding]) -> tuple[str, str]:
+    """Return one of the constants above. Damage gets ``DOUBTFUL`` if no finding proves it."""
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
     if any(map(erases_records, findings)):

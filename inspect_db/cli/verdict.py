@@ -54,6 +54,8 @@ def command(
     changes nothing. LOG_DIR can also be a tar or zip archive, a regression case, JSON reports of
     `cursus-storage`, or a database.
 
+    If a later release of upstream Cursus wrote LOG_DIR, the verdict answers for that broker.
+
     If --config or $CONFIG_PATH names LOG_DIR as its log_dir, the command compares LOG_DIR with the
     series and the live copy in backup_series_dir, and the steps take lost records from there.
 

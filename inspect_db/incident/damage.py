@@ -12,6 +12,7 @@ here.
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import filterfalse
 from typing import Final
 
 from cursus import layout
@@ -37,6 +38,12 @@ from inspect_db.salvage.orphans import Orphan
 OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
 
 
+def _is_tail_without_commit(item: Finding) -> bool:
+    """An unsynced tail had no acknowledged commit. Nor had one that upstream merely repairs."""
+    is_repaired = (item.code, item.effect) == ("internal_metadata_tail_truncated", "repairs")
+    return is_repaired or is_unsynced_tail(item) or is_marked_tail(item)
+
+
 class Damage:
     """The faults and losses of one directory.
 
@@ -53,10 +60,7 @@ class Damage:
         # The findings by their probable cause, such as "crash" or "different_times".
         self.findings_by_kind = classification.classify_findings(plan)
         self.faults = classification.select_data_faults(plan)
-        # An unsynced tail had no acknowledged commit.
-        suspects = self.name_suspects(
-            it for it in self.faults if not (is_unsynced_tail(it) or is_marked_tail(it))
-        )
+        suspects = self.name_suspects(filterfalse(_is_tail_without_commit, self.faults))
         self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in suspects
         #: The empty logs of partitions that a crashed broker had created, but not yet declared.
         self.undeclared_logs = [
@@ -91,7 +95,8 @@ class Damage:
         faults = [
             item
             for item in self.faults
-            if item.effect == "unknown"
+            # A new field of a later manifest hides nothing, and nobody can resolve it.
+            if (item.effect == "unknown" and item.code != "manifest_unknown_field")
             or (item.code in codes_with(Trait.FIX_BY_HAND) and not has_bad_blocks(item))
         ]
         # Files of an undefined topic block the count only if they are the first reason for a

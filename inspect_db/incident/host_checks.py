@@ -80,7 +80,9 @@ def check_host(
             text = "The file system is read-only. If a broker is to run here, mount it for writing."
             yield Offer("permissions", text, command=None)
         return
-    if shortage := _find_shortage(disk, space, space.reserve(settings)):
+    # It is unknown how much free space upstream's broker demands.
+    reserve = 0 if plan.release.is_judged_by_writer else space.reserve(settings)
+    if shortage := _find_shortage(disk, space, reserve):
         yield _offer_free_space(root, shortage, space, evidence, plan, settings)
     yield from _offer_permissions(root, access.guess_broker_account(root), evidence, plan)
     yield from _offer_unfinished_replace(evidence, plan, config)

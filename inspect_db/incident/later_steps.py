@@ -5,9 +5,10 @@ broker refuses to start instead, so its steps never have to protect data from a 
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from cursus import layout
-from cursus.catalogue.findings import Finding
 from cursus.console.shell import quote
 from cursus.replay.interfaces import Evidence
 from cursus.replay.later_start import erases_records
@@ -20,34 +21,50 @@ from inspect_db.incident.way_out import CommandContext
 def add_copy(
     steps: Sequence[PlannedStep], evidence: Evidence, plan: Plan, context: CommandContext
 ) -> Sequence[PlannedStep]:
-    """Begin with a copy of the directory, if a start would erase records."""
-    erasures = list(filter(erases_records, plan.findings))
-    if not (erasures and has_step(steps, "install")):
+    """Begin with a copy of the directory, if a start erases records, or nobody can tell."""
+    if any(map(erases_records, plan.findings)):
+        reason = "A start erases records here, so also prevent automatic restarts."
+    elif context.is_for_upstream and plan.verdict == "undetermined":
+        reason = "This release cannot tell what a start does to it."
+    else:
         return steps
-    size = output_folder.sum_file_sizes(evidence)
-    copy = PlannedStep("save", "Copy the directory.").with_notes(
-        "after",
-        "No broker may start on it, not even by an automatic restart, because that erases records.",
-    )
-    try:
-        target = context.choose_new_path("copy", output_folder.SpaceNeeded(written=size))
-    except output_folder.NoOutputDirectory:
-        return step_order.add_after_stop(copy, steps)
-    command = f"cp -aT {quote(context.log_dir + '/.')} {quote(target)}"
-    copy = PlannedStep(copy.kind, copy.action, command, copy.notes)
-    notes = _offer_markers(erasures, plan, context)
-    return step_order.add_after_stop(copy.with_notes("after", *notes), steps)
+    if not has_step(steps, "start"):
+        return steps
+    copy = PlannedStep("save", "Copy the directory.")
+    copy = copy.with_notes("after", reason, *_ask_about_truncations(plan, context))
+    with suppress(output_folder.NoOutputDirectory):
+        need = output_folder.SpaceNeeded(written=output_folder.sum_file_sizes(evidence))
+        target = context.choose_new_path("copy", need)
+        copy = replace(copy, command=f"cp -a {context.quote_path('.')} {quote(target)}")
+    return step_order.add_after_stop(copy, steps)
 
 
-def _offer_markers(
-    erasures: Sequence[Finding], plan: Plan, context: CommandContext
-) -> Iterator[str]:
+def _ask_about_truncations(plan: Plan, context: CommandContext) -> Iterator[str]:
     """Only the operator knows whether a lifecycle marker was lost, or was not yet written."""
-    for topic in (it.path for it in erasures if it.code == "lifecycle_reset_pending"):
+    for topic in (it.path for it in plan.findings if it.code == "lifecycle_reset_pending"):
         marker = context.quote_path(layout.topic_file(topic, layout.LIFECYCLE_EPOCH))
+        epoch = plan.manifest.by_name[topic].lifecycle_epoch
         yield (
-            f'If the records of "{topic}" are from after its last truncation, you need no '
-            f"recovery: after the copy, run `echo {plan.manifest.by_name[topic].lifecycle_epoch} "
-            f"> {marker}` as the broker's account, and run the verdict again. If a crash has "
-            "interrupted that truncation, a start only finishes it, and a recovery undoes it."
+            f'After the copy, decide whether the records of "{topic}" are newer than its last '
+            "truncation. If so, only the marker is lost, and you keep all records and offsets "
+            f"without a recovery: run `echo {epoch} > {marker}` as the broker's account, and then "
+            "the verdict again. If a crash has interrupted the truncation, a start only finishes "
+            "it. If you cannot tell, continue with the recovery, which keeps the records."
         )
+
+
+def has_journal_without_frame(plan: Plan) -> bool:
+    """Does the journal end inside its first frame? Upstream starts only without such a file."""
+    return plan.release.is_judged_by_writer and any(
+        (it.code, it.position, it.effect) == ("journal_frame_truncated", 0, "refuses")
+        for it in plan.findings
+    )
+
+
+def build_journal_step(context: CommandContext) -> PlannedStep:
+    """Return the step that moves such a journal away."""
+    step = PlannedStep("repair", f"Move {layout.JOURNAL} out of the log directory.")
+    with suppress(output_folder.NoOutputDirectory):
+        target = context.choose_new_path("journal", output_folder.SpaceNeeded())
+        step = replace(step, command=f"mv {context.quote_path(layout.JOURNAL)} {quote(target)}")
+    return step.with_notes("after", "It has no complete frame, and the broker creates a new one.")

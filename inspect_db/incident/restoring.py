@@ -57,7 +57,7 @@ def add_notice(
     if not is_backup(location.path, settings):
         return judgement
     assessment = judgement.assessment or Assessment()
-    notice = _describe_backup(location, _is_healthy(plan, assessment), settings, config)
+    notice = _describe_backup(location, plan, _is_healthy(plan, assessment), settings, config)
     assessment = drop_start_of_backup(assessment, location, plan, settings)
     return replace(judgement, assessment=assessment, offers=(notice, *judgement.offers))
 
@@ -121,7 +121,11 @@ def _is_healthy(plan: Plan, assessment: Assessment) -> bool:
 
 
 def _describe_backup(
-    location: Location, is_healthy: bool, settings: Mapping[str, Any], config: str | None
+    location: Location,
+    plan: Plan,
+    is_healthy: bool,
+    settings: Mapping[str, Any],
+    config: str | None,
 ) -> Offer:
     is_live_copy = _is_live_copy(location)
     member = parse_name(os.path.basename(location.name))
@@ -141,7 +145,12 @@ def _describe_backup(
         sentences.append(
             f"The series has marked it as {member.grade}, so prefer a backup without a suffix."
         )
-    if is_healthy:
+    if is_healthy and plan.release.is_judged_by_writer:  # `cursus replace` does not install it
+        sentences.append(
+            "To restore it, stop the broker, move everything out of its log directory, and copy "
+            "these files there with `cp -a`. That discards what the broker has written since."
+        )
+    elif is_healthy:
         log_dir = os.path.abspath(log_dir) if log_dir else "LOG_DIR"
         sentences += _explain_restore(location, log_dir, config)
     else:

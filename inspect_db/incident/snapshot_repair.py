@@ -2,7 +2,8 @@
 
 Truncating a file at the damage is not enough. The lost part may have withdrawn an earlier snapshot
 (see ``salvage.metadata.snapshots``), which a broker would then serve again. So the steps empty
-the file.
+the file. A later upstream broker reads nothing from a damaged file of its own format, and is known
+to start without that file, so the steps remove it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -45,19 +46,22 @@ def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep
         " && ".join([f"mkdir -p -m 700 {quote(target)}", f"mkdir -p {folders}", *copy_commands]),
     )
     if with_events := {path: item for path, item in damaged.items() if not item.log.log_start}:
+        remove, reason = "truncate -c -s 0", "can hide that the broker has withdrawn one"
+        if context.is_for_upstream:
+            remove, reason = "rm -f", "keeps upstream Cursus from reading any"
         yield PlannedStep(
             "repair",
             "Remove the snapshots that you have copied.",
             " && ".join(
                 f"([ ! -s {context.quote_path(path)} ] || "
                 f"cmp {context.quote_path(path)} {copies[path]}) && "
-                f"truncate -c -s 0 {context.quote_path(path)}"
+                f"{remove} {context.quote_path(path)}"
                 for path in with_events
             ),
         ).with_notes(
             "after",
             "Applications then read the events instead. The readable snapshots must go too, "
-            "because the damage can hide that the broker has withdrawn one.",
+            f"because the damage {reason}.",
             _warn_of_initial_states(list(with_events.values())),
         )
     for path in sorted(damaged.keys() - with_events.keys()):
@@ -71,13 +75,28 @@ def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep
         )
 
 
+def has_irreplaceable_damage(damage: Damage) -> bool:
+    """Is a later snapshot file damaged whose first events are gone? A recovery saves the rest."""
+    return any(item.log.log_start for item in _find_damaged_later_files(damage).values())
+
+
+def _find_damaged_later_files(damage: Damage) -> dict[str, Partition]:
+    paths = {item.path for item in damage.faults if item.code == "snapshot_file_damaged"}
+    return {
+        path: partition
+        for key, partition in sorted(damage.plan.partitions.items())
+        for path in layout.later_snapshot_paths(*key)
+        if path in paths and not damage.is_orphan(key[0])
+    }
+
+
 def _find_damaged_files(damage: Damage) -> dict[str, Partition]:
     """Return the partition of each damaged file. A write that a crash has torn is no damage."""
     torn = (item for item in damage.faults if item.code == "snapshot_record_torn")
     paths = {item.path for item in torn if _may_hide_withdrawal(damage.salvage.evidence, item)}
     paths.update(item.path for item in find_zeroed_snapshots(damage.plan))
     paths.update(item.path for item in damage.salvage.scrub.snapshot_differences)
-    return {
+    return _find_damaged_later_files(damage) | {
         path: partition
         for key, partition in sorted(damage.plan.partitions.items())
         if (path := layout.aggregate_path(*key, layout.FileKind.AGGREGATE_SNAPSHOTS)) in paths

@@ -411,7 +411,10 @@ def format_page(judgement: Judgement, *, everything: bool = False) -> Iterator[s
         headline = verdict_text.format_headline(judgement)
         impact = text.summarize_impact(result) if result else ""
         # A headline reads "REFUSES: a broker does not start…". Repeat only its first part.
-        yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
+        if any(map(erases_records, judgement.findings)):
+            yield headline  # the impact holds only for those who follow the steps
+        else:
+            yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
         if reminder := text.format_reminder(judgement.offers):
             yield reminder
 
@@ -497,7 +500,7 @@ def _format_assessed(
         everything=everything,
         host_fixes=host_fixes,
         before_steps=before_steps,
-        damaged=verdict_text.headline(judgement.verdict, judgement.findings)
+        damaged=verdict_text.choose_headline(judgement.verdict, judgement.findings)
         == verdict_text.HEADLINES["starts_with_damage"],
         notes=notes,
         hides_findings=not explains_all and findings != judgement.findings,

@@ -23,6 +23,8 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import require_log_directory
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
+from cursus.replay.release import WRITER
+from inspect_db.check.judgement import read_release
 from inspect_db.db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
 from inspect_db.load.backup_history.backups import list_backups
@@ -55,8 +57,11 @@ def read_state(path: str) -> State:
         findings = connection.execute(
             "select code, path, position from findings where severity <> 'info'"
         ).fetchall()
+        verdict = str(rows[0][0])
+        if read_release(connection).is_judged_by_writer:
+            verdict += f" for {WRITER}"
     return State(
-        str(rows[0][0]),
+        verdict,
         Counter(
             {safe_text(from_name(cast(Any, topic))): int(str(count)) for topic, count in records}
         ),

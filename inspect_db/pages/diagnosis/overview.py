@@ -15,7 +15,7 @@ from typing import Final
 from cursus.console.terminal import format_quantity
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import CLEAN_BOOTSTRAP_HINT
-from cursus.replay.verdict_text import DOUBTFUL, HEADLINES
+from cursus.replay.verdict_text import DOUBTFUL, ERASES, HEADLINES
 from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
 from inspect_db.db.record_reader import SqlConnection
@@ -47,7 +47,7 @@ from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 
 #: Number of rows in each short list of the first page.
 _TOP_ROWS: Final = 5
-_STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"][0], DOUBTFUL[0])
+_STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"][0], DOUBTFUL[0], ERASES[0])
 
 
 def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> JsonObject:

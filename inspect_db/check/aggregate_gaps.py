@@ -17,9 +17,10 @@ from cursus import layout
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
+from cursus.replay.checks import later_aggregates
+from cursus.replay.checks.transaction_records import TransactionKey
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.rows.records import aggregate_events
 
 _CHUNK = 1 << 20
 Places = Collection[tuple[str, int | None]]
@@ -43,7 +44,8 @@ class Gap:
 class PartitionGaps:
     """The aggregates of one partition.
 
-    ``versions`` has the highest readable version of each key, or 0 if all are missing.
+    ``versions`` has the highest readable version of each key, or 0 if all are missing. For a later
+    release, a snapshot can stand for the events before the log (see ``later_aggregates``).
     """
 
     topic: str
@@ -78,23 +80,32 @@ def _find_partition_gaps(
     evidence: Evidence, plan: Plan, partition: Partition, ignored: Places
 ) -> PartitionGaps:
     log = partition.log
-    is_other_release = plan.release.age != "current"
+    uncommitted: Collection[TransactionKey] = ()
+    starts: dict[bytes, int] = {}
+    if is_later := plan.release.is_judged_by_writer:
+        uncommitted = later_aggregates.find_uncommitted(log, partition.transactions, plan.journal)
+        starts = later_aggregates.find_start_versions(log, partition.aggregates.snapshots)
+    reclaimed = starts if later_aggregates.may_have_reclaimed_events(log) else {}
+    has_unknown_rules = plan.release.age != "current" and not is_later
     # While a broker runs, the index can be ahead of the scan. Other releases maintain the index
     # differently.
-    trust_index = not (plan.in_use or is_other_release)
-    ranges_by_key = _read_version_ranges(evidence, partition, ignored)
+    trust_index = not (plan.in_use or has_unknown_rules)
+    ranges_by_key = _read_version_ranges(evidence, partition, ignored, uncommitted)
     recorded_versions = (
-        _read_recorded_versions(evidence, partition, list(ranges_by_key)) if trust_index else {}
+        _read_recorded_versions(evidence, partition, list(ranges_by_key), starts)
+        if trust_index
+        else {}
     )
     # Some other releases let retention delete events. Their first versions are then no gap.
-    start_may_have_expired = is_other_release and bool(log.log_start)
-    versions = {}
+    start_may_have_expired = has_unknown_rules and bool(log.log_start)
+    versions = dict.fromkeys(partition.aggregates.versions if is_later else (), 0)
     gaps = []
-    for key in sorted({*ranges_by_key, *recorded_versions}):
-        highest = 0
-        for version_range in sorted(
-            ranges_by_key.get(key, ()), key=lambda version_range: version_range.first
-        ):
+    for key in sorted({*ranges_by_key, *recorded_versions, *starts}):
+        ranges = sorted(ranges_by_key.get(key, ()), key=lambda version_range: version_range.first)
+        highest = reclaimed.get(key, 0)
+        if ranges:  # retention has removed nothing after the first event in the log
+            highest = min(highest, ranges[0].first - 1)
+        for version_range in ranges:
             is_expired_start = start_may_have_expired and highest == 0
             if version_range.first > highest + 1 and not is_expired_start:
                 gaps.append(
@@ -109,13 +120,16 @@ def _find_partition_gaps(
             highest = max(highest, version_range.last)
         if recorded_versions.get(key, 0) > highest:
             gaps.append(Gap(key, highest + 1, recorded_versions[key]))
-        versions[key] = highest
+        versions[key] = max(highest, starts.get(key, 0))
     gaps.sort(key=lambda gap: (gap.path is None, gap.path or "", gap.position or 0))
     return PartitionGaps(log.topic, log.partition, versions, tuple(gaps))
 
 
 def _read_version_ranges(
-    evidence: Evidence, partition: Partition, ignored: Places
+    evidence: Evidence,
+    partition: Partition,
+    ignored: Places,
+    uncommitted: Collection[TransactionKey],
 ) -> dict[bytes, list[_VersionRange]]:
     """Return the ranges of consecutive versions of each key, in the order of the log."""
     ranges_by_key: dict[bytes, list[_VersionRange]] = defaultdict(list)
@@ -123,7 +137,7 @@ def _read_version_ranges(
     def add_batch(batch: RecordBatch) -> None:
         if not len(batch):
             return
-        events = aggregate_events(batch.columns())
+        events = later_aggregates.select_committed_events(batch, uncommitted)
         columns = (events.key.tolist(), events.version.tolist(), events.position.tolist())
         for key_index, version, position in zip(*columns, strict=True):
             if ignored and (batch.segment.path, position) in ignored:
@@ -140,7 +154,7 @@ def _read_version_ranges(
 
 
 def _read_recorded_versions(
-    evidence: Evidence, partition: Partition, keys: list[bytes]
+    evidence: Evidence, partition: Partition, keys: list[bytes], starts: dict[bytes, int]
 ) -> dict[bytes, int]:
     """The highest version of each key in the stream index and the snapshots."""
     log = partition.log
@@ -150,7 +164,8 @@ def _read_recorded_versions(
             highest[row.key] = row.version
     keys_by_hash = {fnv1a64(key): key for key in (*keys, *highest)}
     keys_by_hash |= {fnv1a64(key): key for key in _read_keys(evidence, log.topic, log.partition)}
-    indexed_versions: dict[int, int] = {}
+    # A later release lists the versions only from the snapshot on.
+    indexed_versions = {fnv1a64(key): version for key, version in starts.items()}
     for key_hash, version in _read_stream_index(evidence, log.topic, log.partition):
         # The index lists every version, so an entry that skips one is damaged and proves nothing.
         if key_hash in keys_by_hash and version == indexed_versions.get(key_hash, 0) + 1:

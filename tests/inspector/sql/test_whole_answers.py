@@ -370,19 +370,21 @@ TOPIC = {
 }
 
 
-@pytest.mark.parametrize("events", [False, True])
-def test_the_table_topics_has_every_setting_of_the_manifest(events, tmp_path):
-    # An event-sourcing topic has no retention limit, and only such a topic has a replay.
-    limits = {"retention_hours": 0, "retention_bytes": 0} if events else {}
-    policy = POLICY | limits | {"aggregate_replay": events}
-    topic = TOPIC | {"event_sourcing": events}
+@pytest.mark.parametrize("reclaims", [False, True])
+def test_the_table_topics_has_every_setting_of_the_manifest(reclaims, tmp_path):
+    # The replay of aggregates needs all events, so it excludes their removal.
+    policy = POLICY | {"aggregate_replay": not reclaims, "partitioner": "fixed_hash_key"}
+    policy["snapshot_retention"] = "state" if reclaims else None
+    topic = TOPIC | {"event_sourcing": True}
     settings = topic | policy | {"retention_time": True}
     decoded = (
         *(manifest.Policy, manifest.TopicDefinition),
         *(later_manifest.LaterTopic, later_manifest.LaterManifest),
     )
     members = {field.name for kind in decoded for field in fields(kind)}
-    assert members - {"version", "topics", "definition", "policy"} == settings.keys()
+    assert members - settings.keys() == {
+        *"version topics definition policy unknown_members".split()
+    }
     document = {"version": 4, "retention_time": True, "topics": [topic | {"policy": policy}]}
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / layout.MANIFEST).write_text(json.dumps(document))

@@ -1,0 +1,156 @@
+"""Check the aggregates of a partition by the rules of the later release that wrote it.
+
+These rules differ from those of ``aggregates`` in three ways. A transaction can write events, and
+they count only once it commits. Retention can remove events, so if the log begins above offset 0,
+each key begins at the version of its snapshot. And the index is not in the order of the log: it
+gets an event at its commit, and leaves out what a snapshot covered when the broker started.
+
+Source: docs/spec/later-generations.md, section 9.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import override
+
+import numpy as np
+
+from cursus.catalogue.findings import Finding, finding
+from cursus.console.terminal import format_quantity
+from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata.index_columns import IndexColumns
+from cursus.layout import FileKind
+from cursus.replay.checks.aggregate_reader import open_or_report
+from cursus.replay.checks.aggregate_snapshots import SnapshotRow
+from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex, read_index
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.checks.transaction_records import TransactionIndex, TransactionKey
+from cursus.replay.checks.transactions import COMMITTING_STATES, JournalReplay
+from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch
+from cursus.replay.rows.records import AggregateEvents, aggregate_events
+
+
+def check_later_aggregates(
+    evidence: Evidence,
+    log: CheckedLog,
+    all_events: AggregateIndex,
+    uncommitted: Collection[TransactionKey],
+    *,
+    openable: bool,
+) -> AggregateFiles:
+    """Return the aggregates, and their problems. ``all_events`` has visited the whole log."""
+    events = all_events
+    if uncommitted and events.event_sourcing:
+        # The first scan could not know how the transactions end, and has kept no IDs of them.
+        events = LaterAggregateIndex(
+            log.topic, log.partition, event_sourcing=True, log_start=log.log_start
+        )
+
+        def visit(batch: RecordBatch) -> None:
+            if batch.reachable:
+                committed = select_committed_events(batch, uncommitted)
+                events.visit(RowBatch(batch.segment, True, len(batch), None, aggregates=committed))
+
+        for scan in log.segments:
+            evidence.scan(scan.segment, visit)
+    result = events.finish(evidence, log, openable=openable)
+    versions = {key: result.versions.get(key, 0) for key in all_events.versions}
+    for key, version in find_start_versions(log, result.snapshots).items():
+        versions[key] = max(version, versions.get(key, 0))
+    return replace(result, versions=dict(sorted(versions.items())))
+
+
+def find_uncommitted(
+    log: CheckedLog, index: TransactionIndex, journal: JournalReplay
+) -> set[TransactionKey]:
+    """Return the aborted and the undecided transactions of a log."""
+
+    def is_committed(key: TransactionKey) -> bool:
+        if key in index.markers:
+            return index.is_committed(key)
+        name, epoch = key
+        state = journal.state_of(name.decode("utf-8", "surrogateescape"), epoch)
+        if state is None:
+            return log.damaged  # its marker is probably behind the damage
+        return state == "committed" or state in COMMITTING_STATES  # a start finishes such a commit
+
+    return {key for key in index.data_records if not is_committed(key)}
+
+
+def select_committed_events(
+    batch: RecordBatch, uncommitted: Collection[TransactionKey]
+) -> AggregateEvents:
+    """Return the events of a batch, without those of the ``uncommitted`` transactions."""
+    columns = batch.columns()
+    is_hidden = columns.has_transaction_key(np.arange(len(columns)), uncommitted)
+    return aggregate_events(columns.rows(~is_hidden) if is_hidden.any() else columns)
+
+
+def find_start_versions(log: CheckedLog, snapshots: Iterable[SnapshotRow]) -> dict[bytes, int]:
+    """Return the version at which each key begins, if that is not 0."""
+    usable = (row for row in snapshots if row.current and row.is_intact and row.version)
+    return {row.key: row.version for row in usable} if log.log_start else {}
+
+
+def may_have_reclaimed_events(log: CheckedLog) -> bool:
+    """Does the log begin above offset 0, and can retention be the cause?"""
+    return bool(log.log_start) and all(item.cause != "lost" for item in log.removals)
+
+
+class LaterAggregateIndex(AggregateIndex):
+    """Compares the events of a later release with its snapshots and its index."""
+
+    @override
+    def _check_index_files(
+        self,
+        evidence: Evidence,
+        log: CheckedLog,
+        columns: IndexColumns,
+        snapshots: list[SnapshotRow],
+        findings: list[Finding],
+        *,
+        openable: bool,
+    ) -> None:
+        if not (openable and self.event_sourcing):
+            return
+        removed: dict[int, int] = {}  # the highest version before the log, by the hash of its key
+        with open_or_report(evidence, self._path(FileKind.AGGREGATE_INDEX), findings) as file:
+            entries = read_index(file, 0, file.size) if file else ()
+            for position, key_hash, version, offset in entries:
+                if offset < log.log_start:
+                    removed[key_hash] = max(version, removed.get(key_hash, 0))
+                elif file and version and offset >= log.next_offset and not evidence.in_use:
+                    findings.append(self._report_entry(file, position, version, offset, "no event"))
+                    break
+        if may_have_reclaimed_events(log):
+            starts = find_start_versions(log, snapshots)
+            findings += _report_uncovered_start(log, columns, starts, removed)
+
+    @override
+    def _needs_events(self, row: SnapshotRow) -> bool:
+        # If all its events are before the log, the check of the log's start tells whether by right.
+        return row.key in self.versions or not self._log_starts_above_zero
+
+
+def _report_uncovered_start(
+    log: CheckedLog, columns: IndexColumns, starts: Mapping[bytes, int], removed: dict[int, int]
+) -> Iterator[Finding]:
+    """Report it if events are gone that no snapshot covers. Retention never removes those."""
+    numbers, first_rows = np.unique(columns.key, return_index=True)
+    hashes, first_versions = columns.hashes[numbers].tolist(), columns.version[first_rows].tolist()
+    for key_hash, first in zip(hashes, first_versions, strict=True):
+        removed[key_hash] = max(first - 1, removed.get(key_hash, 0))
+    covered = {fnv1a64(key): version for key, version in starts.items()}
+    count = sum(version > covered.get(key_hash, 0) for key_hash, version in removed.items())
+    if starts and not count:
+        return
+    problem = "the partition has no snapshot"
+    if starts:
+        problem = f"no snapshot covers the earlier events of {format_quantity(count, 'aggregate')}"
+    yield finding(
+        "aggregate_start_missing",
+        log.topic,
+        message=f"the log of partition {log.partition} begins at offset {log.log_start}, but "
+        f"{problem}",
+        topic=log.topic,
+        partition=log.partition,
+    )

@@ -44,7 +44,10 @@ from cursus.formats.json.canonical import Writable, encode_pretty
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
+from cursus.replay.later_start import refer_to_inspector
+from cursus.replay.release import later_format
 from cursus.replay.survey import guard
+from cursus.replay.survey.manifest import replay_manifest
 from cursus.storage.metadata.orphan_archive import (
     ArchiveError,
     ArchiveResult,
@@ -219,10 +222,20 @@ def _warn_of_later_release(log_dir: str) -> None:
     with LogDirectory.at(log_dir) as evidence:
         release = startup.plan(evidence).release
     if release.age == "later":
-        _write_stderr(
-            f"warning: a later release of Cursus wrote this directory ({release.formats[0]}). "
-            "This is not damage and needs no clean bootstrap. Use the tools of that release.\n"
+        _warn(
+            f"a later release of Cursus wrote this directory ({release.formats[0]}). This tool "
+            "cannot check such formats, which need no clean bootstrap. "
+            + refer_to_inspector(log_dir)
         )
+
+
+def _has_later_manifest(log_dir: str) -> bool:
+    """Does the manifest show a later release? Unlike a startup check, this reads no log."""
+    try:
+        with LogDirectory.at(log_dir) as evidence:
+            return any(map(later_format, replay_manifest(evidence).findings))
+    except LogDirectoryError:
+        return False
 
 
 def _manifest_inspect(arguments: Arguments) -> int:
@@ -311,6 +324,10 @@ def _orphan_archive(arguments: Arguments) -> int:
             result=result,
             copy=_move_by_copy if by_copy else None,
         )
+    except _FAILURES:
+        if result.problems or _has_later_manifest(log_dir):
+            _warn_of_later_release(log_dir)
+        raise
     finally:
         _print_archive_result(result)
     return DONE
@@ -348,6 +365,8 @@ def _links_separate(arguments: Arguments) -> int:
     """Separate hard links. Always prints the files that were separated, also after an error."""
     log_dir = arguments.values["log-dir"]
     require_log_directory(log_dir)
+    if _has_later_manifest(log_dir):
+        _warn_of_later_release(log_dir)
     separated: list[Writable] = []
     try:
         for path in separate_links(Durable(), log_dir):

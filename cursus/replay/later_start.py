@@ -18,6 +18,7 @@ from typing import Final
 from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import Effect, Finding, Severity, finding
+from cursus.console.shell import quote_operands
 from cursus.formats.consumer_offsets.later_records import LIFECYCLE
 from cursus.replay import release
 from cursus.replay.checks.checkpoints import HwmCheckpoint
@@ -158,6 +159,14 @@ class WriterRules:
                 "write_in_progress", item.path, position=item.position, message=text, step=item.step
             )
         return _with_effect(item, "repairs")
+
+
+def refer_to_inspector(log_dir: str) -> str:
+    """Return the last sentence of a tool that cannot judge the writer's directory."""
+    return (
+        "Before you start any broker on it or change it, run: "
+        f"inspect-db verdict {quote_operands(log_dir)}"
+    )
 
 
 def _with_effect(item: Finding, effect: Effect, action: str | None = None) -> Finding:

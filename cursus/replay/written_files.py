@@ -22,6 +22,8 @@ WRITTEN_KINDS: Final = layout.APPENDED_KINDS | {
     FileKind.AGGREGATE_INDEX,
     FileKind.AGGREGATE_KEYS,
 }
+#: The broker of a later upstream release also changes these in place.
+_LATER_KINDS: Final = frozenset({FileKind.AGGREGATE_SNAPSHOTS_V2, FileKind.JOURNAL_MANIFEST})
 
 
 def list_written_files(evidence: Evidence, plan: Plan) -> list[Entry]:
@@ -33,12 +35,11 @@ def list_written_files(evidence: Evidence, plan: Plan) -> list[Entry]:
         if partition.is_opened_by_broker or plan.manifest.definitions is None:
             active = partition.log.active
             written |= {(*key, None), (*key, active.segment.base if active else None)}
+    kinds = WRITTEN_KINDS | _LATER_KINDS if plan.release.age == "later" else WRITTEN_KINDS
     return [
         it
         for it in evidence.entries
-        if it.kind in WRITTEN_KINDS
-        and it.type == "file"
-        and (it.topic, it.partition, it.base) in written
+        if it.kind in kinds and it.type == "file" and (it.topic, it.partition, it.base) in written
     ]
 
 

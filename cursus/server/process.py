@@ -43,6 +43,7 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.host.access import Account, directory_warning
+from cursus.replay.later_start import refer_to_inspector
 from cursus.replay.verdict_text import format_report
 from cursus.server import gc_tuning, logs
 from cursus.server.backup_endpoint import BackupEndpoint
@@ -241,6 +242,9 @@ class Process:
             diagnostics.code,
             diagnostics.reason,
         )
+        if runtime.plan.release.age == "later":
+            advice = refer_to_inspector(self.config.log_dir)
+            log.error("only the inspector can tell whether this directory is damaged. %s", advice)
         log.error("diagnostics mode: only /live, /ready and /metrics respond; no file is changed")
         await self._serve_metrics(runtime)
 

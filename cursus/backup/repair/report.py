@@ -22,7 +22,12 @@ _MAX_FINDINGS: Final = 3
 def format_refusal(request: Request, result: Result) -> Iterator[str]:
     """Yield why no repair is possible, and where to go on."""
     repair = result.repair
-    if unmatched := repair.originals.unmatched:
+    if repair.plan.release.age == "later":
+        yield (
+            f"NOT REPAIRED: a later release of Cursus wrote {request.log_dir} "
+            f"({repair.plan.release.formats[0]}), and this command cannot check such formats."
+        )
+    elif unmatched := repair.originals.unmatched:
         yield (
             "NOT REPAIRED: the checksums may belong to other logs, so they prove nothing: "
             f"{join_first(unmatched)}."

@@ -1,10 +1,11 @@
 """Decode saved JSON reports of ``cursus-storage``, for an inspection without the log directory.
 
-There are three reports. The members of a file, not its name, say which one it is::
+There are four reports. The members of a file, not its name, say which one it is::
 
     inventory          "manifest_present" and "topics"   all topics, segments and consumer records
     consumer records   "records"                         the records of ``__consumer_offsets``
     orphans            "topics" alone                    topics that the manifest does not declare
+    backup validation  "ready" and "inventory"           an inventory, and the tool's own verdict
 
 Each can also list ``problems``. Unknown members are ignored, because later releases add some.
 
@@ -12,7 +13,7 @@ If the user names a directory, :func:`is_report` selects the files to read, and
 :func:`explain_unread` gives a warning for skipped files that may be broken reports.
 :func:`read_reports` then merges the reports. Where they overlap, they must agree.
 
-Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
+Source: docs/spec/manifest.md, sections 8.2 and 8.6 to 8.8.
 """
 
 import json
@@ -38,13 +39,13 @@ from inspect_db.sources.file_types import detect_file_type
 MAX_BYTES: Final = 512 << 20
 #: Larger reports are decoded with less memory, but their errors have no line numbers.
 _MAX_BYTES_WITH_LINE_NUMBERS: Final = 8 << 20
-#: The names that the runbook gives to the reports.
-NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
+#: The usual names of the reports. The runbook gives the first three.
+NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json", "backup-validate.json")
 #: Byte order marks and whitespace in any Unicode encoding.
 _BLANK: Final = b"\xef\xbb\xbf\xff\xfe\0 \r\n"
 _DESCRIPTION: Final = "a report of `cursus-storage`"
 _REPORT_START: Final = re.compile(
-    r'\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
+    r'\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems|ready)"'
 )
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -135,8 +136,12 @@ class Problem(_ValidatedStruct, frozen=True):
     message: str
 
 
+class _CheckedFile(Struct, frozen=True):
+    present: bool = True
+
+
 class _Document(Struct, frozen=True, omit_defaults=True):
-    """The members of all three reports."""
+    """The members of all reports."""
 
     manifest_present: bool | UnsetType = UNSET
     manifest_topics: tuple[str, ...] | None = None
@@ -144,6 +149,10 @@ class _Document(Struct, frozen=True, omit_defaults=True):
     consumer_metadata_records: tuple[Record, ...] | None = None
     records: tuple[Record, ...] | UnsetType = UNSET
     problems: tuple[Problem, ...] | None = None
+    ready: bool | None = None
+    inventory: _Document | None = None
+    transaction_journal: _CheckedFile | None = None
+    transaction_manifest: _CheckedFile | None = None
 
     def __post_init__(self) -> None:
         topics = self.topics or ()
@@ -169,6 +178,9 @@ class Reports:
     ``inventory`` is the inventory report, formatted as ``cursus-storage`` prints it. ``topics`` is
     complete only with an inventory; otherwise it has only the orphans. ``declared`` lists the
     topics of the manifest, and is also ``None`` if the log directory has no manifest.
+
+    ``is_rejected_backup`` means that ``backup validate`` has failed. ``absent_files`` has the files
+    of the transaction journal that it did not find.
     """
 
     names: tuple[str, ...]
@@ -177,6 +189,8 @@ class Reports:
     topics: tuple[Topic, ...] | None
     records: tuple[Record, ...] | None
     problems: tuple[Problem, ...]
+    is_rejected_backup: bool
+    absent_files: tuple[str, ...]
 
     @property
     def has_inventory(self) -> bool:
@@ -256,10 +270,14 @@ def read_reports(files: Sequence[Location]) -> Reports:
     inventory: _Document | None = None
     topics = records = None
     problems: tuple[Problem, ...] = ()
+    validation = _Document()
     for file in files:
         name, document = file.name, _read_document(file)
+        if document.inventory is not None:
+            validation = require_same("results of `backup validate`", name, document)
+            document = document.inventory
         problems = require_same("problems", name, document.problems or ())
-        if document.manifest_present is not UNSET:  # an inventory, which includes the other two
+        if document.manifest_present is not UNSET:  # an inventory, which includes the next two
             inventory = require_same("contents", name, document)
             topics = document.topics or ()
             records = require_same(
@@ -278,6 +296,10 @@ def read_reports(files: Sequence[Location]) -> Reports:
     manifest_topics = None
     if inventory and inventory.manifest_present:
         manifest_topics = inventory.manifest_topics or ()
+    checked_files = {
+        layout.JOURNAL: validation.transaction_journal,
+        layout.JOURNAL_MANIFEST: validation.transaction_manifest,
+    }
     return Reports(
         names=tuple(item.name for item in files),
         inventory=_format_inventory(inventory) if inventory else None,
@@ -285,6 +307,8 @@ def read_reports(files: Sequence[Location]) -> Reports:
         topics=topics,
         records=records,
         problems=problems,
+        is_rejected_backup=validation.ready is False,
+        absent_files=tuple(path for path, it in checked_files.items() if it and not it.present),
     )
 
 
@@ -325,9 +349,10 @@ def _read_document(file: Location) -> _Document:
         document = _decode_document(data)
     except (OSError, ValueError) as error:
         raise Failure(f"{file.name}: {getattr(error, 'strerror', None) or error}") from None
-    has_topics = document.topics is not UNSET
-    has_records = document.records is not UNSET
-    is_inventory = document.manifest_present is not UNSET
+    content = document.inventory or document
+    has_topics = content.topics is not UNSET
+    has_records = content.records is not UNSET
+    is_inventory = content.manifest_present is not UNSET
     # An inventory has "topics" too, and keeps its records under another name than "records".
     if has_topics == has_records or (is_inventory and not has_topics):
         raise Failure(f'{file.name}: not {_DESCRIPTION}: a report has either "topics" or "records"')

@@ -54,6 +54,10 @@ _UNKNOWN_ADVICE: Final = (
     "This may be a feature of a newer upstream release. Copy the directory before you start a "
     "broker on it, and check it with the tools of the release that wrote it."
 )
+_TORN_SNAPSHOT_ADVICE: Final = (
+    "Copy the file before you start upstream's broker, which cuts the rest of it off and serves "
+    "earlier snapshots. Applications can then save their snapshots again."
+)
 _CUT_ADVICE: Final = FINDINGS["torn_record_body"].action
 _MEMBERSHIP_TYPE: Final = f'"type":"{LIFECYCLE}"'.encode()
 #: The type is the second member of a payload, which follows a few short fields.
@@ -141,6 +145,9 @@ class WriterRules:
             return _with_effect(item, "refuses", FINDINGS["record_length_invalid"].action)
         if item.code == "lifecycle_reset_pending" and item.effect == "refuses":
             return _as_erasure(item)
+        if item.code == "snapshot_record_torn" and not self._evidence.in_use:
+            # A wrong length looks the same, and a snapshot can be the only trace of an aggregate.
+            return _with_effect(item, "data_missing", _TORN_SNAPSHOT_ADVICE)
         effect = _EFFECTS.get(item.code)
         # The effect of a finding was lowered if no broker opens its file.
         was_lowered = item.effect == "ignores" != FINDINGS[item.code].effect

@@ -6,7 +6,10 @@ A *run* is a range of consecutive sequences of one producer and epoch. The ``eff
 producer is the one after startup. ``gaps_allowed`` marks a compacted segment.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache, partial
+from itertools import pairwise
 
 import numpy as np
 
@@ -50,6 +53,7 @@ def _producer_rows(state: ProducerState) -> Iterator[Row]:
 
 
 def _gap_rows(evidence: Evidence, plan: Plan, segments: ScanResults) -> Iterator[Row]:
+    find_complete = cache(partial(_find_complete_producers, plan, segments))
     for (topic, number), partition in plan.partitions.items():
         if plan.topics.topics[topic].partitions[number].markers:
             continue  # compaction causes gaps in the sequences
@@ -58,7 +62,28 @@ def _gap_rows(evidence: Evidence, plan: Plan, segments: ScanResults) -> Iterator
             continue
         checkpoint = _read_checkpoint(evidence, partition)
         for gap in _find_gaps(names, ranges, checkpoint.producers if checkpoint else {}):
-            yield {"topic": topic, "partition": number, **gap}
+            may_be_elsewhere = plan.release.is_judged_by_writer and gap["offset_after"] is not None
+            producer = gap["producer"], gap["producer_epoch"]
+            if not (may_be_elsewhere and producer in find_complete(topic)):
+                yield {"topic": topic, "partition": number, **gap}
+
+
+def _find_complete_producers(plan: Plan, segments: ScanResults, topic: str) -> set[object]:
+    """The producers and epochs for which the topic as a whole has each number exactly once.
+
+    If upstream's broker chooses the partitions, a producer's numbers are spread over all of them.
+    """
+    spans: dict[object, list[tuple[int, int]]] = defaultdict(list)
+    for partition in (it for it in plan.partitions.values() if it.log.topic == topic):
+        names, ranges = unite_sequences(_all_runs(partition, segments))
+        columns = ("producer", "epoch", "first_sequence", "last_sequence") if ranges else ()
+        for code, epoch, first, last in zip(*(ranges[it].tolist() for it in columns), strict=True):
+            spans[names[code], epoch].append((first, last))
+    return {
+        producer
+        for producer, found in spans.items()
+        if all(last + 1 == first for (_, last), (first, _) in pairwise(sorted(found)))
+    }
 
 
 def _all_runs(partition: Partition, segments: ScanResults) -> Iterator[ProducerRuns]:

@@ -68,6 +68,8 @@ _ASSESSMENT: Final = _split_names(
 )
 #: These tables have nothing from the internal topic.
 _OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_snapshots")
+#: All that a damaged snapshot file affects. The records of its topic are complete.
+_OF_SNAPSHOTS: Final = _split_names("aggregate_snapshots")
 #: These tables keep their rows if a log loses records, but their columns count or find them.
 _COUNTING_RECORDS: Final = _split_names(
     "group_partitions historical_partitions transaction_partitions staged_records"
@@ -81,8 +83,8 @@ _TABLES_BY_CODE: Final = {
     "committed_transaction_missing_in_log": _LOG_TABLES,
     "committed_offset_behind_journal": _GROUP_TABLES,
     "journal_frame_truncated": _JOURNAL_TABLES,
-    "snapshot_file_damaged": _split_names("aggregate_snapshots"),
-    "snapshot_zeroed": _split_names("aggregate_snapshots"),
+    "snapshot_file_damaged": _OF_SNAPSHOTS,
+    "snapshot_zeroed": _OF_SNAPSHOTS,
 }
 
 
@@ -107,7 +109,7 @@ class Gap:
         if self.topic == layout.INTERNAL_TOPIC or self.tables == _GROUP_TABLES:
             return "commits and epochs of groups"
         if self.topic:
-            return "records"
+            return "snapshots" if self.tables == _OF_SNAPSHOTS else "records"
         return "transactions" if self.tables == _JOURNAL_TABLES else "data"
 
     def affects(self, table: str, topics: Container[str]) -> bool:
@@ -126,10 +128,10 @@ class Gap:
             affected -= _DESCRIBING_FILES
         # Groups are stored in the internal topic, ``__consumer_offsets``. A loss in another topic
         # removes none of their rows, but changes record counts such as a lag.
-        if self.topic != layout.INTERNAL_TOPIC:
-            affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
-        else:
+        if self.topic == layout.INTERNAL_TOPIC:
             affected -= _OF_APPLICATIONS
+        elif self.tables != _OF_SNAPSHOTS:
+            affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
         if self.topic not in topics:
             # A gap in another topic matters only if that topic has the commits of groups.
             affected &= _group_tables_of(self.topic)

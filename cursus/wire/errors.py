@@ -80,7 +80,7 @@ VIOLATIONS: Final[Mapping[str, str]] = frozendict(
         "invalid_status": "The status is not allowed for this kind of frame.",
         "missing_request_id": "The request id is 0.",
         "negotiation_command_required": "A negotiation frame names another command.",
-        "unknown_command_id": "The command id is not between 1 and 50.",
+        "unknown_command_id": "No command has this id.",
         "frame_truncated_payload": "The connection ended inside a frame payload.",
         "frame_length_mismatch": "Bytes follow the frame in a buffer that holds one frame.",
         "checksum_mismatch": "The CRC32C of the payload is wrong.",

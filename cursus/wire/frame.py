@@ -8,7 +8,7 @@
                                  3 request, 4 response, 5 stream
      7  u8    flags              kinds 3 to 5: bit 0 is set, bits 1-3 are the compression;
                                  kinds 1 and 2: 0, because they are never compressed
-     8  u16   command            1 to 50; a reply repeats the command of the request
+     8  u16   command            see ``Command``; a reply repeats the command of the request
     10  u16   status             0 none, 1 ok, 2 error, 3 stream end
     12  u64   request id         chosen by the client; a reply repeats the ID
     20  u32   encoded length     size of the payload in the frame, at most 64 MiB
@@ -139,11 +139,25 @@ class Command(IntEnum):
     JOIN_CLUSTER = 48
     LEAVE_CLUSTER = 49
     HEARTBEAT_CLUSTER = 50
+    # The broker knows these commands of later upstream releases only to refuse them by name. The
+    # number 51, which only replicas send, is missing because a test vector makes it invalid.
+    AGGREGATE_REPLAY_PROOF = 52
+    AGGREGATE_EVENT_RANGE_READ = 53
+    TXN_APPEND_STREAM = 54
+    BROWSE_MESSAGES = 55
+    READ_STREAM_HISTORY = 56
+    REASSIGN_PARTITION = 57
+    BOOTSTRAP_BEGIN = 58
+    BOOTSTRAP_CHUNK = 59
+    BOOTSTRAP_RELEASE = 60
+    TRUNCATE_INSTANCE = 61
+    REPLICATE_COMMIT_EVIDENCE = 62
+    PARTITION_LOCAL_READMIT = 63
 
 
 #: Tables to find a member by its number. This is three times faster than calling the enumeration.
 _KINDS: Final = (None, *Kind)
-_COMMANDS: Final = (None, *Command)
+_COMMANDS: Final = {command.value: command for command in Command}
 _STATUSES: Final = tuple(Status)
 _COMPRESSIONS: Final = tuple(Compression)
 _NEGOTIATION: Final = frozenset({Kind.NEGOTIATION_REQUEST, Kind.NEGOTIATION_RESPONSE})
@@ -254,14 +268,12 @@ def _decode_and_check_header(
             raise WireError("negotiation_command_required", message, COMMAND_POSITION)
     elif not request_id:
         raise WireError("missing_request_id", "the request id is 0", REQUEST_ID_POSITION)
-    if not 1 <= command < len(_COMMANDS):
+    if command not in _COMMANDS:
         raise WireError("unknown_command_id", f"command id {command}", COMMAND_POSITION)
-    known_command = _COMMANDS[command]
-    assert known_command is not None
     return Header(
         kind,
         compression,
-        known_command,
+        _COMMANDS[command],
         _STATUSES[status],
         request_id,
         encoded_size,

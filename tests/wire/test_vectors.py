@@ -50,7 +50,7 @@ def test_constants_and_registries_are_those_of_the_vectors() -> None:
         "max_payload": frame.MAX_PAYLOAD_BYTES,
         "version": frame.VERSION,
     }
-    assert VECTORS["commands"] == {item.name: item.value for item in frame.Command}
+    assert VECTORS["commands"] == {item.name: item.value for item in frame.Command if item <= 51}
     assert VECTORS["kinds"] == {item.name.lower(): item.value for item in frame.Kind}
     assert VECTORS["statuses"] == {item.name.lower(): item.value for item in frame.Status}
     assert VECTORS["compressions"] == {item.name.lower(): item.value for item in Compression}
@@ -66,8 +66,12 @@ def test_error_codes_are_those_of_the_vectors_and_of_later_decisions() -> None:
     added = {
         "invalid_handover": ("validation", False),
         "invalid_isolation": ("validation", False),
+        "invalid_max_bytes": ("validation", False),
         "invalid_producer_id": ("validation", False),
         "invalid_since": ("validation", False),
+        "invalid_through_version": ("validation", False),
+        "stream_replay_boundary_unavailable": ("conflict", False),
+        "stream_replay_identity_changed": ("conflict", False),
         "topic_exists": ("conflict", False),
         "transaction_limit_exceeded": ("internal", False),
         "storage_headroom_exhausted": ("availability", True),

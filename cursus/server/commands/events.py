@@ -48,7 +48,7 @@ from cursus.server.context.responses import (
 from cursus.server.context.services import require_access
 from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, reason
-from cursus.wire.arguments import parse_unsigned
+from cursus.wire.arguments import PAGE_EVENTS_FIELD, parse_unsigned
 from cursus.wire.batch import MAX_RECORDS
 from cursus.wire.error_reply import ErrorReply, refusal
 
@@ -188,26 +188,64 @@ def stream_version(call: Call) -> Outcome:
     )
 
 
+class _Page(NamedTuple):
+    """The part of an aggregate that a request with ``max_events`` asks for."""
+
+    max_events: int
+    max_bytes: int
+    #: The last version to return, or 0 for the newest.
+    through_version: int
+
+
 def read(call: Call) -> Outcome:
     """Return the newest usable snapshot of an aggregate, and the events after it.
 
-    With ``max_events``, the response can end before the last event, and contains the version of the
-    aggregate. Without this field, the response is complete or refused.
+    With ``max_events``, the response is a *page*: it can end before the last event, and says where
+    to continue. Without this field, the response is complete or refused.
     """
     key = _authorize_and_get_key(call, "read")
     from_version = _parse_number(call, "from_version", default=1)
     if not from_version:
         raise refuse("invalid_from_version")
-    max_events = parse_unsigned(call.get("max_events")) if call.get("max_events") else None
-    if call.get("max_events") and not max_events:
-        raise refuse("invalid_batch", maximum=MAX_RECORDS)
+    page = _parse_page(call) if call.get("max_events") else None
     return _run_with_partition(
-        call, key, read, partial(_read_events, call, key, from_version, max_events)
+        call, key, read, partial(_read_events, call, key, from_version, page)
     )
 
 
+def _parse_page(call: Call) -> _Page:
+    max_events = parse_unsigned(call.get(PAGE_EVENTS_FIELD) or call.get("max_events"))
+    if not max_events:
+        raise refuse("invalid_batch", maximum=MAX_RECORDS)
+    return _Page(
+        min(max_events, MAX_RECORDS),
+        min(_parse_number(call, "max_bytes", default=MAX_FETCH_BYTES), MAX_FETCH_BYTES),
+        _parse_number(call, "through_version", default=0),
+    )
+
+
+def _pin_history(
+    call: Call, key: bytes, page: _Page, partition: Partition
+) -> tuple[int, dict[str, canonical_json.Writable]]:
+    """Return the last version of a read in pages, and the members that tell it to the client.
+
+    The client repeats them in its later requests, so that all pages belong to the same history,
+    whatever is appended, saved or truncated meanwhile.
+    """
+    topic, partition_number = partition.key
+    version = partition.events.version(key)
+    # Upstream's identity begins with the topic's instance ID, which this broker's topics lack.
+    identity = f":{call.services.require_topic(topic).lifecycle_epoch}:{partition_number}"
+    if call.get("replay_identity") not in {"", identity}:
+        raise refuse("stream_replay_identity_changed")
+    if page.through_version > version:
+        raise refuse("stream_replay_boundary_unavailable")
+    last = page.through_version or version
+    return last, {"version": version, "stream_version": last, "replay_identity": identity}
+
+
 async def _read_events(
-    call: Call, key: bytes, from_version: int, max_events: int | None, partition: Partition
+    call: Call, key: bytes, from_version: int, page: _Page | None, partition: Partition
 ) -> TwoFrames:
     """Return a JSON header with the snapshot, if there is one, and a batch with the events."""
     services = call.services
@@ -216,21 +254,27 @@ async def _read_events(
     extra_fields: dict[str, canonical_json.Writable] = {}
     reserved_bytes = 0
     try:
-        snapshot = events.usable_snapshot(key) if call.get("snapshot") != "false" else None
+        is_later_page = page is not None and page.through_version > 0
+        with_snapshot = call.get("snapshot") != "false" and not is_later_page
+        snapshot = events.usable_snapshot(key) if with_snapshot else None
         if snapshot is not None and snapshot.version < from_version:
             snapshot = None
         first_version = snapshot.version + 1 if snapshot is not None else from_version
+        first_version = max(first_version, events.first_version(key))
         snapshot_bytes = snapshot.length if snapshot is not None else 0
-        offsets = events.offsets(key, first_version)
-        if max_events is not None:
-            offsets = offsets[: min(max_events, MAX_RECORDS)]
-            extra_fields["version"] = events.version(key)
-        elif len(offsets) > MAX_RECORDS:
+        if page is None:
+            offsets = events.offsets(key, first_version)
+        else:
+            last_version, extra_fields = _pin_history(call, key, page, partition)
+            unread_count = max(last_version + 1 - first_version, 0)
+            offsets = events.offsets(key, first_version, min(page.max_events, unread_count))
+        if len(offsets) > MAX_RECORDS:
             raise _too_many_events_error()
+        max_bytes = MAX_FETCH_BYTES if page is None else page.max_bytes
         # Most aggregates are small, so the first attempt reserves little memory. The second
         # attempt continues where the first has stopped.
         blocks: list[RecordFrames] = []
-        for max_event_bytes in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
+        for max_event_bytes in (min(DEFAULT_FETCH_BYTES, max_bytes), max_bytes):
             services.response_budget.release(reserved_bytes)
             reserved_bytes = 0  # in case the wait is cancelled
             if not services.response_budget.has_room_for(max_event_bytes + snapshot_bytes):
@@ -243,11 +287,16 @@ async def _read_events(
                 snapshot_payload, blocks = await events.read(snapshot, offsets, max_event_bytes)
             if _count_records(blocks) == len(offsets):
                 break
-        if max_events is None and _count_records(blocks) < len(offsets):
+        if page is None and _count_records(blocks) < len(offsets):
             # If the events end before a changed one, this raises the error that says so.
             await events.read(None, offsets[_count_records(blocks) :][:1], max_bytes=1)
             raise _too_many_events_error()
         require_readable(services, call.session, partition)
+        if page is not None:
+            # Upstream's Go client takes a page without these members for the whole aggregate.
+            extra_fields["has_more"] = has_more = _count_records(blocks) < unread_count
+            if has_more:
+                extra_fields["next_version"] = first_version + _count_records(blocks)
         if snapshot is not None:
             extra_fields["snapshot"] = _snapshot_document(snapshot.version, snapshot_payload)
         header: dict[str, canonical_json.Writable] = {

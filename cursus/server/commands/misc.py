@@ -1,10 +1,10 @@
-"""AUTH, HELP, FIND_COORDINATOR and the commands of clusters.
+"""AUTH, HELP, FIND_COORDINATOR, and the commands of clusters and of later releases.
 
 Source: docs/spec/wire-v2.md, sections 7.3, 8.8 and 11.
 """
 
 from cursus.server.context.request import Call
-from cursus.server.context.responses import ok, refuse
+from cursus.server.context.responses import describe_later_feature, ok, refuse
 
 
 def auth(call: Call) -> bytes:
@@ -49,6 +49,12 @@ def refuse_cluster_query(_call: Call) -> bytes:
 def refuse_cluster_command(call: Call) -> bytes:
     """Refuse a command that needs a cluster."""
     raise refuse("distribution_required", command=call.command.name)
+
+
+def refuse_later_command(call: Call) -> bytes:
+    """Refuse a command of later upstream releases."""
+    name = call.command.name
+    raise refuse("UNSUPPORTED_FEATURE", command=name, reason=describe_later_feature(name))
 
 
 def refuse_internal_command(call: Call) -> bytes:

@@ -45,6 +45,14 @@ class Entry:
 
 _READ, _WRITE, _GROUP, _ADMIN = ("topic.read",), ("topic.write",), ("group",), ("admin",)
 _TXN = ("transaction",)
+#: The permissions for commands of later upstream releases. Those not listed need ``admin``.
+_LATER_PERMISSIONS: Final = {
+    Command.AGGREGATE_REPLAY_PROOF: _READ,
+    Command.AGGREGATE_EVENT_RANGE_READ: _READ,
+    Command.TXN_APPEND_STREAM: (*_TXN, *_WRITE),
+    Command.BROWSE_MESSAGES: _READ,
+    Command.READ_STREAM_HISTORY: _READ,
+}
 _ENTRIES: Final = (
     Entry(
         Command.AUTH,
@@ -267,7 +275,8 @@ _ENTRIES: Final = (
         events.read,
         "Read the newest usable snapshot of an aggregate and the events after it.",
         _READ,
-        "topic key [from_version] [snapshot] [max_events]",
+        "topic key [from_version] [snapshot] [max_events] [page_events] [max_bytes] "
+        "[through_version] [replay_identity]",
     ),
     Entry(
         Command.SAVE_SNAPSHOT,
@@ -319,6 +328,17 @@ _ENTRIES: Final = (
         Command.INTERNAL_BATCH,
         misc.refuse_internal_command,
         "Only brokers of a cluster send this command.",
+    ),
+    *(
+        Entry(
+            command,
+            misc.refuse_later_command,
+            "Only later upstream releases have this command.",
+            _LATER_PERMISSIONS.get(command, _ADMIN),
+            arguments="optional",
+        )
+        for command in Command
+        if command > Command.HEARTBEAT_CLUSTER
     ),
 )
 

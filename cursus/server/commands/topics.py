@@ -20,7 +20,13 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.metadata.topic_changes import Intent
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
-from cursus.server.context.responses import Outcome, RefusalError, ok, refuse
+from cursus.server.context.responses import (
+    Outcome,
+    RefusalError,
+    describe_later_feature,
+    ok,
+    refuse,
+)
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
 from cursus.wire.arguments import (
@@ -130,8 +136,20 @@ _FIELDS: Final = {
 }
 
 
+def _refuse_later_settings(arguments: Mapping[str, str]) -> None:
+    """Refuse a setting of later upstream releases. Clients may always send its default."""
+    for name, text in arguments.items():
+        match name, text.lower():
+            case ("snapshot_retention", "" | "off") | ("aggregate_replay", "" | "false"):
+                continue
+            case ("snapshot_retention" | "aggregate_replay", _) | ("partitioner", "fixed_hash_key"):
+                reason = describe_later_feature(f"the setting {name}={text}")
+                raise refuse("invalid_topic_policy", field=name, reason=reason)
+
+
 def _parse_settings(arguments: Mapping[str, str]) -> dict[str, Any]:
     """Return the topic settings from the request."""
+    _refuse_later_settings(arguments)
     settings: dict[str, Any] = {}
     for name, field in _FIELDS.items():
         if name not in arguments:
@@ -196,7 +214,6 @@ async def create(call: Call) -> bytes:
 _POLICY_REFUSALS: Final = {
     "auth_policy_invalid": "",
     "event_topic_compaction_forbidden": "cleanup_policy",
-    "event_topic_retention_forbidden": "",
     "internal_topic_contract_mismatch": "",
     "retention_hours_negative": "",
     "retention_bytes_negative": "",
@@ -208,6 +225,9 @@ def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
         return refuse(error.code, topic=name)
     if error.code == "topic_exists":
         return refuse(error.code, topic=name, reason=error.detail["conflict"])
+    if error.code == "event_topic_retention_forbidden":
+        feature = "retention_hours or retention_bytes on an event-sourcing topic"
+        return refuse("invalid_topic_policy", reason=describe_later_feature(feature))
     if error.code in _POLICY_REFUSALS:
         field = _POLICY_REFUSALS[error.code]
         extra_fields = {"field": field} if field else {}
@@ -220,6 +240,7 @@ def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
 async def alter(call: Call) -> bytes:
     """Set how many replicas ``acks=all`` needs, or restore the broker's default."""
     name = _require_valid_name(call.require("topic"))
+    _refuse_later_settings(call.arguments)
     text = call.require("min_in_sync_replicas")
     requested = None
     if text.strip().lower() != "default":

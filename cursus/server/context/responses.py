@@ -109,3 +109,8 @@ def ok(**fields: object) -> bytes:
         shown = str(value).lower() if isinstance(value, bool) else value
         parts.append(f"{name}={shown}")
     return " ".join(parts).encode("utf-8", "surrogateescape")
+
+
+def describe_later_feature(feature: str) -> str:
+    """Return the reason for refusing a request that needs a later upstream release."""
+    return f"this broker does not support {feature}; only later releases of upstream Cursus do"

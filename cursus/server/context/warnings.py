@@ -7,7 +7,6 @@ fields.
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final
 
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
@@ -17,12 +16,6 @@ from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
 
 log = logging.getLogger(__name__)
-
-#: Request fields of later upstream releases, each with the consequence of ignoring it.
-_IGNORED_FIELDS: Final = {
-    "event_id": "the ID is not stored, so it does not prevent duplicate events",
-    "aggregate_replay": "the topic gives no guarantee that its aggregates can be replayed",
-}
 
 
 class RequestWarnings:
@@ -48,20 +41,16 @@ class RequestWarnings:
             )
 
     def check_fields(self, peer: str, command: Command, fields: Mapping[str, str]) -> None:
-        """Warn if a request asks for a feature of later releases."""
-        for name in _IGNORED_FIELDS:
-            if name not in fields or fields[name].lower() in {"", "false"}:
-                continue
-            if self._throttle.should_log(name):
-                log.warning(
-                    "ignored %s in %s for topic %s from %s, because only later releases of "
-                    "upstream Cursus have this field; %s",
-                    name,
-                    command.name,
-                    safe_text(fields.get("topic", ""), 250),
-                    peer,
-                    _IGNORED_FIELDS[name],
-                )
+        """Warn if a request has the event ID of later releases, which the broker ignores."""
+        if fields.get("event_id") and self._throttle.should_log("event_id"):
+            log.warning(
+                "ignored event_id in %s for topic %s from %s, because only later releases of "
+                "upstream Cursus have this field; the ID is not stored, so it does not prevent "
+                "duplicate events",
+                command.name,
+                safe_text(fields.get("topic", ""), 250),
+                peer,
+            )
 
 
 #: Maximum number of warnings about offsets at startup.

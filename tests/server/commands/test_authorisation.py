@@ -30,6 +30,9 @@ PERMISSIONS_BY_COMMANDS = {
     "INIT_PRODUCER_ID BEGIN_TXN END_TXN TXN_STATUS": "transaction",
     "TXN_PUBLISH": "transaction topic.write",
     "SEND_OFFSETS_TO_TXN": "transaction group",
+    "TXN_APPEND_STREAM": "transaction topic.write",
+    "BROWSE_MESSAGES READ_STREAM_HISTORY": "topic.read",
+    "TRUNCATE_INSTANCE": "admin",
 }
 COMMANDS = {
     name: set(need.split())
@@ -102,12 +105,13 @@ def test_only_the_right_permissions_open_a_command(command: str, broker: Running
 
 
 def test_the_table_has_every_command_of_the_registry(broker: RunningBroker) -> None:
-    """The other commands belong to clusters, and nobody may use them."""
+    """The other commands belong to clusters or to later releases, and nobody may use them."""
+    codes = {"internal_command_unauthorized", "distribution_required", "UNSUPPORTED_FEATURE"}
     for command in {command.name for command in REGISTRY} - set(COMMANDS):
         with broker.client() as client:
             client.ask("AUTH", principal="*", token="token")
             code = client.refusal(command, key="k").code
-            assert code in {"internal_command_unauthorized", "distribution_required"}, command
+            assert code in codes, command
 
 
 @pytest.mark.parametrize("field", ["transactional_id", "txn", "transaction"])

@@ -82,6 +82,80 @@ def test_an_answer_is_complete_or_refused_unless_the_client_reads_in_parts(clien
     assert client.refusal("READ_STREAM", **CART, max_events=0).code == "invalid_batch"
 
 
+def read_like_the_go_client(client, between_pages=lambda: None, **fields):
+    """Yield the header and the versions of each page, and repeat what pins the history."""
+    fields = {"max_events": 256, "max_bytes": 8 << 20} | fields
+    while True:
+        head, versions = read(client, **fields)
+        yield head, versions
+        if not head["has_more"]:
+            return
+        between_pages()
+        fields["from_version"] = head["next_version"]
+        fields.setdefault("through_version", head["stream_version"])
+        fields.setdefault("replay_identity", head["replay_identity"])
+
+
+@pytest.mark.parametrize("max_bytes", [1024, 8 << 20])
+def test_pages_give_one_history_whatever_is_written_between_them(client, max_bytes):
+    publish(client, [(b"c", version) for version in range(1, 601)])
+    client.ask("SAVE_SNAPSHOT", **CART, version=7, message="seven")
+    new_versions = iter(range(601, 2000))
+
+    def write():
+        append(client, version := next(new_versions))
+        client.ask("SAVE_SNAPSHOT", **CART, version=version, message="newer")
+
+    heads, pages = zip(*read_like_the_go_client(client, write, max_bytes=max_bytes), strict=True)
+    assert [version for page in pages for version in page] == list(range(8, 601))
+    assert len(pages) == 3 if max_bytes > 1024 else len(pages) > 20
+    assert [head["snapshot"]["version"] for head in heads if "snapshot" in head] == [7]
+    assert {(head["stream_version"], head["replay_identity"]) for head in heads} == {(600, ":1:0")}
+
+
+def test_the_last_page_says_that_it_is_the_last(client):
+    def list_pages(**fields):
+        return [versions for _, versions in read_like_the_go_client(client, **fields)]
+
+    assert list_pages() == [[]]
+    append(client, 1, 2, 3, 4, message="x" * 2000)
+    assert list_pages(max_events=2) == [[1, 2], [3, 4]]
+    assert list_pages(max_events=2, page_events=3) == [[1, 2, 3], [4]]
+    assert list_pages(max_bytes=1024) == [[1], [2], [3], [4]]
+    assert list_pages(from_version=9) == list_pages(from_version=4, through_version=2) == [[]]
+    client.ask("SAVE_SNAPSHOT", **CART, version=4, message="four")
+    assert list_pages() == [[]]
+    assert list_pages(through_version=3) == [[1, 2, 3]]
+    plain, _ = read(client, through_version=3, max_bytes=1024)
+    assert list(plain) == ["status", "topic", "key", "partition", "count", "snapshot"]
+
+
+def test_pages_repeat_no_event_if_the_first_events_are_lost(tmp_path):
+    logs = tmp_path / "logs"
+    with RunningBroker(logs, log_segment_bytes=1024) as broker, broker.client() as client:
+        client.ask("CREATE", topic="carts", partitions=1, event_sourcing="true")
+        for version in range(1, 5):
+            append(client, version, message="x" * 700)
+    for file in logs.glob(f"carts/partition_0_segment_{0:020}.*"):
+        file.unlink()
+    with RunningBroker(logs) as broker, broker.client() as client:
+        pages = read_like_the_go_client(client, max_events=2)
+        assert [versions for _, versions in pages] == [[2, 3], [4]]
+
+
+def test_a_page_of_another_history_is_refused(client):
+    append(client, 1, 2, 3)
+    beyond = client.refusal("READ_STREAM", **CART, max_events=1, through_version=4)
+    assert beyond.code == "stream_replay_boundary_unavailable"
+
+    def begin_again():
+        client.ask("TRUNCATE", topic="carts", expected_revision=1)
+        append(client, 1, 2, 3)
+
+    with pytest.raises(RefusedError, match="stream_replay_identity_changed"):
+        list(read_like_the_go_client(client, begin_again, max_events=2))
+
+
 def test_adjacent_events_are_read_once_and_in_large_pieces(client, monkeypatch, tmp_path):
     publish(client, [(b"c", version) for version in range(1, 15_001)])
     client.ask("SAVE_SNAPSHOT", **CART, version=1, message="x" * 200_000)

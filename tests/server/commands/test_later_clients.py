@@ -1,4 +1,4 @@
-"""Clients of later releases: their records are stored, or the log says what was left undone."""
+"""Clients of later releases: their records are stored, or an error or the log says what we lack."""
 
 import pytest
 
@@ -110,15 +110,77 @@ def test_dropped_records_are_logged_once_for_each_cause(broker, caplog):
         assert all(part in message for part in ("dropped records", *parts)), message
 
 
-def test_ignored_fields_are_logged_once(broker, caplog):
+def test_an_ignored_event_id_is_logged_once(broker, caplog):
     with broker.client() as client:
-        client.ask("CREATE", topic="other", event_sourcing="true", aggregate_replay="false")
+        client.ask("CREATE", topic="events", event_sourcing="true")
         for version in (1, 2):
-            client.ask("CREATE", topic="events", event_sourcing="true", aggregate_replay="true")
             client.ask(
                 "APPEND_STREAM", topic="events", key="k", version=version, event_id="e", message="m"
             )
     assert [message.split(" from ")[0] for message in caplog.messages] == [
-        "ignored aggregate_replay in CREATE for topic events",
         "ignored event_id in APPEND_STREAM for topic events",
     ]
+
+
+def test_a_later_command_is_refused_by_name_and_the_connection_stays_open(broker):
+    names = {
+        52: "AGGREGATE_REPLAY_PROOF",
+        53: "AGGREGATE_EVENT_RANGE_READ",
+        54: "TXN_APPEND_STREAM",
+        55: "BROWSE_MESSAGES",
+        56: "READ_STREAM_HISTORY",
+        57: "REASSIGN_PARTITION",
+        58: "BOOTSTRAP_BEGIN",
+        59: "BOOTSTRAP_CHUNK",
+        60: "BOOTSTRAP_RELEASE",
+        61: "TRUNCATE_INSTANCE",
+        62: "REPLICATE_COMMIT_EVIDENCE",
+        63: "PARTITION_LOCAL_READMIT",
+    }
+    with broker.client() as client:
+        for number, name in names.items():
+            for fields in ({}, {"topic": "rows"}):
+                refused = client.refusal(Command(number).name, **fields)
+                assert (refused.code, refused.fields["command"]) == ("UNSUPPORTED_FEATURE", name)
+                assert not refused.reply.retryable
+        assert b"rows" in client.ask("LIST")
+
+
+def test_a_later_topic_setting_is_refused_by_name_and_changes_nothing(broker):
+    later = {
+        "snapshot_retention": "state",
+        "aggregate_replay": "true",
+        "partitioner": "fixed_hash_key",
+    }
+    defaults = {"snapshot_retention": "off", "aggregate_replay": "false"}
+    with broker.client() as client:
+        for harmless in (defaults, dict.fromkeys(defaults, "")):
+            client.ask("CREATE", topic="old", event_sourcing="true", **harmless)
+            client.ask("ALTER_TOPIC_CONFIG", topic="old", min_in_sync_replicas=1, **harmless)
+        before = client.ask("LIST"), client.ask("METADATA", topic="old")
+        for name, value in [*later.items(), ("retention_hours", 1), ("retention_bytes", 1)]:
+            requests = [
+                ("CREATE", {"topic": "new", "event_sourcing": "true"}),
+                ("CREATE", {"topic": "old", "partitions": 9}),
+                ("CREATE", {"existing_topic": "old"}),
+            ]
+            if name in later:
+                requests.append(("ALTER_TOPIC_CONFIG", {"topic": "old"}))
+            for command, fields in requests:
+                refused = client.refusal(command, **fields, **{name: value})
+                assert refused.code == "invalid_topic_policy"
+                assert (f"{name}={value}" if name in later else name) in refused.fields["reason"]
+        assert (client.ask("LIST"), client.ask("METADATA", topic="old")) == before
+
+
+def test_a_later_field_in_place_of_a_required_one_is_named(broker):
+    with broker.client() as client:
+        for command, name, fields, code in [
+            ("REGISTER_GROUP", "topics", {}, "missing_topic"),
+            ("REGISTER_GROUP", "pattern", {}, "missing_topic"),
+            ("BATCH_COMMIT", "topic_offsets", {"member": "m", "generation": 1}, "missing_topic"),
+            ("FETCH_OFFSET", "partitions", {"topic": "rows"}, "missing_partition"),
+        ]:
+            refused = client.refusal(command, group="g", **fields, **{name: "0,1"})
+            assert refused.code == code
+            assert f"does not support the field {name};" in refused.fields["reason"]

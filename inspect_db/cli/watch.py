@@ -22,7 +22,7 @@ lazy from inspect_db.load.watch import watch
 
 
 @click.command("watch", cls=Command)
-@click.argument("log_dir", type=PATH)
+@click.argument("log_dir", type=PATH, is_eager=True)
 @output_option
 @click.option(
     "--interval",

@@ -18,6 +18,7 @@ from cursus.formats.arguments import (
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import ConfigError
+from inspect_db.check.upstream_config import adapt_to_writer
 from inspect_db.failure import Failure
 from inspect_db.load.options import BuildOptions
 
@@ -26,11 +27,11 @@ log = logging.getLogger("inspect_db")
 _TIME: Final = "a datetime with a time zone, or nanoseconds since the year 1"
 
 
-def read_build_options(given: Mapping[str, Any]) -> BuildOptions:
+def read_build_options(given: Mapping[str, Any], log_dir: str | None) -> BuildOptions:
     """Return the options of a build. Raises ``TypeError`` for an unknown one."""
     options = dict(given)
     options["as_of"] = _read_time(given.get("as_of"))
-    options["config"] = _read_config(given.get("config"))
+    options["config"] = _read_config(given.get("config"), log_dir)
     for name, minimum in (("payload_bytes", 0), ("jobs", 1)):
         if (value := options.pop(name, None)) is not None:
             options[name] = read_integer(name, value, minimum=minimum)
@@ -68,7 +69,7 @@ def _read_time(as_of: Any) -> int:
     return read_integer("as_of", as_of)
 
 
-def _read_config(config: Any) -> StartupConfig:
+def _read_config(config: Any, log_dir: str | None) -> StartupConfig:
     if config is None:
         return StartupConfig()
     if isinstance(config, StartupConfig):
@@ -76,12 +77,12 @@ def _read_config(config: Any) -> StartupConfig:
     if not (config and isinstance(config, str | os.PathLike)):
         raise argument_error("config", config, "the path of a broker's configuration file")
     try:
-        loaded = load_to_predict(os.fspath(config))
+        loaded = adapt_to_writer(load_to_predict(os.fspath(config)), log_dir)
     except ConfigError as error:
         raise _UnreadableConfig(f"config cannot be used: {error}") from None
     for text in loaded.warnings:
         log.warning("config: %s", text)
-    return StartupConfig.from_config(loaded.config)
+    return StartupConfig.from_file(loaded)
 
 
 class _UnreadableConfig(Failure, ArgumentError):

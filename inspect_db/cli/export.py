@@ -54,7 +54,7 @@ def list_set_flags(*names: str) -> tuple[str, ...]:
 
 
 @click.command("export", cls=Command)
-@click.argument("source", type=PATH)
+@click.argument("source", type=PATH, is_eager=True)
 @folder_option
 @click.option(
     "--broker", metavar="NAME", help="Value of the column broker. Default: the path of SOURCE."

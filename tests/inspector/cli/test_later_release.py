@@ -1,4 +1,4 @@
-"""Storage of a later release is refused, but nothing calls it damaged or advises deleting it."""
+"""One later format does not prove who wrote a directory. It is refused, and nothing deletes it."""
 
 import json
 import shutil
@@ -85,7 +85,7 @@ def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
         assert run(["verdict", "--all", source]) == 5
         before, _, after = capsys.readouterr().out.partition("REFUSES")
         assert f"A later release of Cursus wrote this directory ({sign}" in before
-        assert "not damage" in before
+        assert "not damage" not in before
         assert code in after
         assert list_step_commands(source, capsys) == [None]
     assert run(["query", database, "findings_by_code", "--json"]) == 0

@@ -68,8 +68,8 @@ _ASSESSMENT: Final = _split_names(
 )
 #: These tables have nothing from the internal topic.
 _OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_snapshots")
-#: All that a damaged snapshot file affects. The records of its topic are complete.
-_OF_SNAPSHOTS: Final = _split_names("aggregate_snapshots")
+#: All that a damaged snapshot file can affect. In a later release, snapshots also give versions.
+_OF_SNAPSHOTS: Final = _split_names("aggregate_snapshots aggregates")
 #: These tables keep their rows if a log loses records, but their columns count or find them.
 _COUNTING_RECORDS: Final = _split_names(
     "group_partitions historical_partitions transaction_partitions staged_records"
@@ -84,7 +84,8 @@ _TABLES_BY_CODE: Final = {
     "committed_offset_behind_journal": _GROUP_TABLES,
     "journal_frame_truncated": _JOURNAL_TABLES,
     "snapshot_file_damaged": _OF_SNAPSHOTS,
-    "snapshot_zeroed": _OF_SNAPSHOTS,
+    "snapshot_record_torn": _OF_SNAPSHOTS,
+    "snapshot_zeroed": _split_names("aggregate_snapshots"),
 }
 
 
@@ -109,7 +110,7 @@ class Gap:
         if self.topic == layout.INTERNAL_TOPIC or self.tables == _GROUP_TABLES:
             return "commits and epochs of groups"
         if self.topic:
-            return "snapshots" if self.tables == _OF_SNAPSHOTS else "records"
+            return "snapshots" if self.tables <= _OF_SNAPSHOTS else "records"
         return "transactions" if self.tables == _JOURNAL_TABLES else "data"
 
     def affects(self, table: str, topics: Container[str]) -> bool:
@@ -130,7 +131,7 @@ class Gap:
         # removes none of their rows, but changes record counts such as a lag.
         if self.topic == layout.INTERNAL_TOPIC:
             affected -= _OF_APPLICATIONS
-        elif self.tables != _OF_SNAPSHOTS:
+        elif not self.tables <= _OF_SNAPSHOTS:
             affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
         if self.topic not in topics:
             # A gap in another topic matters only if that topic has the commits of groups.

@@ -196,6 +196,7 @@ CHECKS: Final[tuple[Check, ...]] = (
         "written_between",
         lambda rows, values: record_times.notes_on_untimed(rows, values.get("topic")),
     ),
+    _only_for("recovery_actions", single_queries.notes_on_unplanned_start),
     _only_for("unread", single_queries.notes_on_unassigned),
     _only_for("offsets_at", single_queries.notes_on_uncommitted),
     _only_for(

@@ -12,6 +12,7 @@ from cursus.console.display import shorten
 from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
+from cursus.replay.release import WRITER_NOTE
 from inspect_db.schema import SqlConnection, expand
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.notes import causes
@@ -46,6 +47,16 @@ def notes_on_unlisted_records(connection: SqlConnection, listed: int) -> tuple[s
         note = f"the database lists only the {listed:,} largest of {records:,} records."
         return (IncompleteNote(note),)
     return ()
+
+
+def notes_on_unplanned_start(connection: SqlConnection, _: Values) -> tuple[str, ...]:
+    """The note that ``recovery_actions`` is empty if the verdict is for a later release."""
+    sql = "select 1 from findings where code = ?"
+    note = (
+        "only this project's broker has a list of changes, and a later upstream release wrote this "
+        "directory. For what that release does at its start, see the query findings_by_code."
+    )
+    return (note,) if connection.execute(sql, (WRITER_NOTE,)).fetchall() else ()
 
 
 def notes_on_unsearched(connection: SqlConnection, _: Values) -> tuple[str, ...]:

@@ -222,9 +222,9 @@ def _transaction_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
 
 
 def _is_pattern(topic: str | bytes) -> bool:
-    """Is this a wildcard pattern that a group subscribes to, rather than the name of a topic?"""
+    """Is this a pattern or a list that a group subscribes to, rather than the name of a topic?"""
     text = topic if isinstance(topic, bytes) else topic.encode()
-    return b"*" in text or b"?" in text
+    return b"*" in text or b"?" in text or b"," in text
 
 
 _LINKS: Final[dict[str, Callable[[_Row, Any, PageUrls], str | None]]] = {

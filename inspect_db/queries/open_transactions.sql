@@ -3,7 +3,8 @@
 -- occasion: transactions and producers
 -- answer: state topic partition
 -- how to read: Each row shows one partition of a transaction. At startup, a broker finishes the
---   transactions whose `state` is `committing`. It aborts open transactions when they time out. If
+--   transactions whose `state` is `committing`, and a later upstream broker also those in
+--   `prepare_commit` and `prepare_abort`. It aborts open transactions when they time out. If
 --   `after_damage` is 1, the `state` comes from a part of the journal that no broker reads.
 select
     t.transactional_id,

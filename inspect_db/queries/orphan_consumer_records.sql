@@ -8,6 +8,7 @@
 --   group is lost, and its offsets with it. A commit that a later revision of the current epoch has
 --   replaced is not an orphan. A broker sets the metric at startup, so the number of rows differs if
 --   groups were deleted or records were compacted since then, or if the broker refuses to start.
+--   A later upstream broker also counts each outdated record of members or reserved offsets.
 --   These records have nothing to do with orphaned directories.
 -- parameter group: Name of the group; all groups if omitted.
 with unused as materialized (
@@ -20,6 +21,11 @@ with unused as materialized (
     from lifecycle_records
     where disposition not in ('lifecycle_current', 'rejected', 'evidence')
       and (:group is null or group_name = :group)
+    union all
+    select group_name, topic, epoch, revision, file_id, position
+    from later_consumer_records
+    cross join consumer_records using (file_id, position)
+    where disposition = 'state_superseded' and (:group is null or group_name = :group)
 )
 select u.group_name, u.topic, u.epoch, u.revision, r.disposition, r.type, r.log_partition,
     r.log_offset, f.path, r.position

@@ -17,6 +17,6 @@ select
     initialisation,
     outcome
 from journal_frames
-where :transaction is null
-   or transactional_id = :transaction
+where kind <> 'watermark'
+  and (:transaction is null or transactional_id = :transaction)
 order by position

@@ -125,6 +125,11 @@ def _expand_begins_batch(group: str, ended: str, last_commit: str, window: str) 
     )
 
 
+def _expand_is_default_group(name: str) -> str:
+    """Return the SQL of ``keys.is_default_group``."""
+    return f"({name} = 'default-group' or {name} glob 'default-group@*')"
+
+
 def _expand_is_in_history(state: str) -> str:
     """Return SQL that tests whether a commit, registration or tombstone is listed in a history.
 
@@ -145,6 +150,7 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
     "is_start": _expand_is_start,
     "life": _expand_life,
     "begins_batch": _expand_begins_batch,
+    "is_default_group": _expand_is_default_group,
     "is_in_history": _expand_is_in_history,
     "include": read_sql_script,
 }

@@ -42,6 +42,11 @@ def _key(prefix: str, *parts: str | bytes) -> str:
     return prefix + hashlib.sha256(data).hexdigest()
 
 
+def is_default_group(name: str) -> bool:
+    """Does a broker register this group by itself? Later releases add ``@`` and a topic."""
+    return name.partition("@")[0] == DEFAULT_GROUP
+
+
 def group_key(group: str | bytes) -> str:
     """Return the key of a group's registration and tombstone."""
     return _key(GROUP_KEY_PREFIX, group)

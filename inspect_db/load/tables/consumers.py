@@ -35,6 +35,7 @@ from cursus.replay.checks.consumer_state import (
 )
 from cursus.replay.checks.group_lives import GroupLives
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
+from cursus.replay.checks.writer_groups import WriterReplay
 from cursus.replay.rows.snapshot_runs import Run
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.scan.cache import ScanResults
@@ -66,7 +67,9 @@ def replay_all(
     has_records_after_damage = any(report.scan.unreachable for report in reports)
     if all(item.is_opened_by_broker for item in partitions) and not has_records_after_damage:
         return broker_result
-    replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
+    is_for_writer = isinstance(broker_result, LaterResult) and broker_result.is_for_writer
+    replay_class = WriterReplay if is_for_writer else LaterReplay
+    replay = replay_class(max((item.partition for item in partitions), default=0) + 1)
     # ``uses_later_rules`` means that this broker refuses the directory because of a later format.
     replay.uses_later_rules = isinstance(broker_result, LaterResult)
     for scanned in segments.scans(files for item in partitions for files in item.segments):

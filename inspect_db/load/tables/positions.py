@@ -16,6 +16,7 @@ from dataclasses import replace
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
 from cursus.replay.checks.later_groups import LaterResult
 from cursus.replay.checks.staged_offsets import with_staged_offsets
+from cursus.replay.checks.transactions import COMMITTING_STATES
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
@@ -26,10 +27,11 @@ from inspect_db.salvage.metadata import definitions
 def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
     """Return the groups after a broker has finished decided commits and truncations."""
     if plan.after is None:
-        # No broker starts, so apply the offsets of decided transactions here, as a recovery would.
-        # In the files of a later upstream release (``LaterResult``), they count once "committed".
-        decided_state = "committed" if isinstance(replayed, LaterResult) else "committing"
-        return with_staged_offsets(replayed, plan.journal, (decided_state,))
+        # This broker does not start, so apply the offsets of decided transactions here. A later
+        # upstream release (``LaterResult``) can also have those of a finished commit only there.
+        is_later = isinstance(replayed, LaterResult)
+        states = {*COMMITTING_STATES, "committed"} if is_later else {"committing"}
+        return with_staged_offsets(replayed, plan.journal, states)
     groups, epochs = plan.after.groups, plan.after.epochs
     deleted = {name: epochs[name] for name in replayed.groups if name not in groups}
     return replace(replayed, groups=groups, deleted=replayed.deleted | deleted)
@@ -48,6 +50,8 @@ def verify_group_offsets(
     starts does use those, so they are kept, and the group is reported as unverified. If no broker
     can start, the offsets of epoch 3 replace them.
     """
+    if plan.release.is_judged_by_writer and (doubt := definitions.find_doubt_about_offsets(plan)):
+        return result, dict.fromkeys(result.groups, doubt)
     if plan.release.age != "current" or definitions.find_doubt_about_offsets(plan) is None:
         return result, {}
     groups, unverified_reasons = dict(result.groups), {}

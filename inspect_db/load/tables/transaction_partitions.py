@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.transactions import COMMITTING_STATES
 from cursus.replay.plan import Plan
 from inspect_db.load.bulk import insert_arrays, to_sql_names
 from inspect_db.load.scan.cache import Summary
@@ -335,4 +336,6 @@ def _decide_outcome(state: Transaction | None, epoch: int, marker: str | None) -
         return "committed"
     if journal_state == "aborted" or (journal_state is None and marker == "abort"):
         return "aborted"
-    return "committing" if journal_state == "committing" else "undecided"
+    if journal_state in COMMITTING_STATES:
+        return "committing"
+    return "aborting" if journal_state == "prepare_abort" else "undecided"

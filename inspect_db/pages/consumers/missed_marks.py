@@ -26,9 +26,9 @@ _SHORTENED: Final = (
 _CANDIDATES: Final = f"""
 with shortened as materialized ({_SHORTENED})
 select group_name,
-    max(partition_count, iif(topic glob '*[*?]*', (select count(*) from shortened), 1))
+    max(partition_count, iif(topic glob '*[*?,]*', (select count(*) from shortened), 1))
 from consumer_groups as g cross join _group_totals using (group_name)
-where state = 'live' and (topic in shortened or topic glob '*[*?]*')
+where state = 'live' and (topic in shortened or topic glob '*[*?,]*')
   and not {UNUSED_DEFAULT_GROUP} and {{chosen}}
 order by last_activity desc, group_name limit {MAX_POSITIONS + 1}
 """

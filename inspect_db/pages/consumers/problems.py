@@ -9,3 +9,8 @@ HAS_PROBLEM: Final = (
     "g.disputed or g.state = 'conflict' or s.outside or s.unexplained or s.lost or s.skipped "
     f"or s.damage_ahead and not {UNUSED_DEFAULT_GROUP}"
 )
+#: Does the registration of the group ``g`` name ``:topic``, alone or in a list?
+READS_TOPIC: Final = (
+    "(g.topic = :topic or (g.group_name, g.epoch) in "
+    "(select group_name, epoch from _listed_topics where topic = :topic))"
+)

@@ -24,7 +24,7 @@ from inspect_db.values import SqlName, to_sql_name
 #: A user who may not view these tables gets the page without the history.
 TABLES: Final = (
     *("damage", "group_lives", "lifecycle_records", "offset_history", "snapshot_runs"),
-    *("initial_offsets", "_base_offsets", "_consumer_records", "_histories"),
+    *("initial_offsets", "_base_offsets", "_consumer_records", "_histories", "_listed_topics"),
 )
 _EVENT_KEYS: Final = ("at", "event", "certainty", "not_before", "not_after", "why")
 #: Causes in ``offset_losses`` that mean that somebody deleted the group or its topic's records.

@@ -33,7 +33,7 @@ from inspect_db.pages import (
     read_if_available,
     read_partial_note,
 )
-from inspect_db.pages.consumers.problems import HAS_PROBLEM
+from inspect_db.pages.consumers.problems import HAS_PROBLEM, READS_TOPIC
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
 from inspect_db.pages.storage.problems import (
     DAMAGED_PARTITIONS,
@@ -112,14 +112,16 @@ TOPICS: Final = Listing(
 
 def list_without_unused_lag(connection: SqlConnection, options: ListOptions) -> JsonObject:
     """One page of :data:`TOPICS`, in which the lag of an unused default group does not count."""
-    topic_and_lag = read_if_available(lambda: run_cached(read_lag_of_other_groups, connection))
-    if topic_and_lag is None:
+    lags = read_if_available(lambda: run_cached(read_lag_of_other_groups, connection))
+    if lags is None:
         return TOPICS.read(connection, options)
     source = (
         "topics as t join (select topic, bytes, records, data_records, groups, last_activity, "
-        "iif(topic = ?, ?, lag) as lag from _topic_totals) as s using (topic)"
+        "iif(key is null, lag, value) as lag from _topic_totals "
+        "left join (select distinct key, value from json_each(?)) on key = topic"
+        ") as s using (topic)"
     )
-    return replace(TOPICS, source=source).read(connection, options, topic_and_lag)
+    return replace(TOPICS, source=source).read(connection, options, (lags,))
 
 
 def count_unreachable(connection: SqlConnection) -> dict[str, int]:
@@ -264,15 +266,18 @@ def list_missing_partitions(connection: SqlConnection, topic: SqlName) -> list[i
 
 def _list_groups(connection: SqlConnection, name: SqlName) -> JsonObject:
     """List the groups of a topic. ``lost`` counts a group's partitions whose log is missing."""
-    count = fetch_int(connection, "select count(*) from consumer_groups where topic = ?", (name,))
+    values = {"topic": name}
+    sql = f"select count(*) from consumer_groups as g where {READS_TOPIC}"
+    (count,) = connection.execute(sql, values).fetchone()
     first = put_problems_first(f"iif({HAS_PROBLEM}, 2, lag > 0)", count)
     return {
         "groups": fetch_all(
             connection,
             "select group_name, state, epoch, partition_count, lag, last_activity, lost, "
             "damage_ahead from consumer_groups as g left join _group_totals as s "
-            f"using (group_name) where topic = ? order by {first}group_name limit {LIST_LIMIT}",
-            (name,),
+            f"using (group_name) where {READS_TOPIC} "
+            f"order by {first}group_name limit {LIST_LIMIT}",
+            values,
         ),
         "groups_total": count,
     }

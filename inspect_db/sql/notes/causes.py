@@ -327,8 +327,8 @@ def _select_topics(
     lives = [tuple(map(from_name, row)) for row in connection.execute(sql, {"group": scope.group})]
     groups = set(scope.select_names("group", {group for group, _ in lives}))
     read = {topic for group, topic in lives if group in groups}
-    # A group with a pattern can read any topic, and so can one that is unknown.
-    return topics & read if read and {"*", "?"}.isdisjoint("".join(read)) else topics
+    # A group on a pattern or on a list can read any topic, and so can one that is unknown.
+    return topics & read if read and {"*", "?", ","}.isdisjoint("".join(read)) else topics
 
 
 def _notes_on_build(connection: SqlConnection, sql: str, scope: StatementScope) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 not exists (
     select 1 from "{schema}".consumer_groups as g
     where g.group_name = gaps.group_name and not (
-        g.topic glob '*[*?]*' or epoch is not 1 and not exists (
+        g.topic glob '*[*?,]*' or epoch is not 1 and not exists (
             select 1 from "{schema}".group_lives
             where (group_name, epoch, grown_from) = (g.group_name, g.epoch, 1)
         )

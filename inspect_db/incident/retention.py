@@ -16,7 +16,7 @@ from typing import Any, Final
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_range
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.consumer_offsets.keys import is_default_group
 from cursus.formats.metadata.log_start import Removal
 from cursus.host.birth import read_birth_ns
 from cursus.replay.changes.storage_state import PartitionKey
@@ -130,7 +130,7 @@ def warn_of_overtaken_groups(plan: Plan) -> Iterator[Offer]:
 
 def _is_unused_default(plan: Plan, group: str) -> bool:
     """The broker registers the default group itself, so nobody may be waiting for its records."""
-    state = plan.consumers.groups.get(group) if group == DEFAULT_GROUP else None
+    state = plan.consumers.groups.get(group) if is_default_group(group) else None
     return state is not None and not any(any(it.values()) for it in state.offsets.values())
 
 

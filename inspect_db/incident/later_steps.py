@@ -7,6 +7,7 @@ broker refuses to start instead, so its steps never have to protect data from a 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from cursus import layout
 from cursus.console.shell import quote
@@ -16,6 +17,8 @@ from cursus.replay.plan import Plan
 from inspect_db.check.steps import PlannedStep, has_step
 from inspect_db.incident import output_folder, step_order
 from inspect_db.incident.way_out import CommandContext
+
+START_MISSING: Final = "aggregate_start_missing"
 
 
 def add_copy(
@@ -50,6 +53,18 @@ def _ask_about_truncations(plan: Plan, context: CommandContext) -> Iterator[str]
             f"without a recovery: run `echo {epoch} > {marker}` as the broker's account, and then "
             "the verdict again. If a crash has interrupted the truncation, a start only finishes "
             "it. If you cannot tell, continue with the recovery, which keeps the records."
+        )
+
+
+def ask_for_snapshots(plan: Plan) -> Iterator[PlannedStep]:
+    """Ask for each snapshot file that was the only trace of events which retention has removed."""
+    for detail in (it.detail for it in plan.findings if it.code == START_MISSING):
+        _, path = layout.later_snapshot_paths(str(detail["topic"]), int(str(detail["partition"])))
+        step = PlannedStep("search", f"If a backup has a fuller {path}, copy it there.")
+        yield step.with_notes(
+            "after",
+            "Keep any file that it replaces, and run the verdict again.",
+            "Without those snapshots, upstream Cursus cannot rebuild the aggregates.",
         )
 
 

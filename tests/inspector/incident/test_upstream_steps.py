@@ -68,7 +68,7 @@ def test_every_output_begins_with_the_erasure_and_names_the_broker(tmp_path, cap
         assert run(words) == code
         text = read_output(capsys)
         assert "ERASES RECORDS: upstream Cursus (by its rules of January 2027) would erase" in text
-        assert "This project's broker does not start on it" in text
+        assert "This project's broker does not start on the later formats" in text
         assert "not damage" not in text
     assert run(["verdict", "built.db", "--json"]) == 4
     document = json.loads(capsys.readouterr().out)

@@ -98,7 +98,7 @@ async def _restore_topic(
     async def send_records(connection: LazyConnection, partition: PartitionPlan) -> None:
         log, on_broker = partition.log, partition.on_broker
         assert on_broker is not None
-        if on_broker.end < log.record_count:
+        if on_broker.end < log.end_offset:
             sent_digests = await records.send(client, connection, log, on_broker, progress)
             if await records.matches_digests(client, connection, log, sent_digests, progress):
                 on_broker.verified_count = on_broker.end
@@ -153,7 +153,7 @@ async def _verify_topic(client: Client, topic: TopicPlan) -> None:
     description = await client.describe(name)
     if settings_of(description.definition) != settings_of(topic.definition):
         raise RestoreError(f"{name} does not have the planned settings on the broker")
-    counts = {partition.log.partition: partition.log.record_count for partition in topic.partitions}
+    counts = {partition.log.partition: partition.log.end_offset for partition in topic.partitions}
     for partition in description.partitions:
         if partition.hwm != (count := counts.get(partition.id, 0)):
             raise RestoreError(

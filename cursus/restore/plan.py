@@ -37,11 +37,11 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.expectations import Expectations
 from cursus.formats.recovery.positions import LastRecord, Position, format_dated_file_name
-from cursus.formats.recovery.salvage_report import Report, SavedGroup
+from cursus.formats.recovery.salvage_report import LATER_RECORD_FIELDS, Report, SavedGroup
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.restore import records
 from cursus.restore.records import BrokerProgress
-from cursus.restore.snapshots import Snapshots
+from cursus.restore.snapshots import Snapshots, find_snapshot_versions
 from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, no_progress
 from cursus.restore.topics import describe_if_exists, settings_of, with_access_for
 from cursus.wire.frame import Command
@@ -117,7 +117,7 @@ class Plan:
         """The last record of each partition. They identify this restore in ``positions.json``."""
         logs = (item.log for topic in self.topics for item in topic.partitions)
         return [
-            LastRecord(log.topic, log.partition, log.record_count - 1, log.last_digest)
+            LastRecord(log.topic, log.partition, log.end_offset - 1, log.last_digest)
             for log in logs
             if log.record_count
         ]
@@ -130,6 +130,7 @@ async def plan(
     expected: Expectations | None = None,
     only: Collection[str] = (),
     edited: bool = False,
+    may_begin_above_zero: bool = False,
     progress: Progress = no_progress,
 ) -> Plan:
     """Read the whole salvage, and the records that its topics already have on the broker.
@@ -137,8 +138,11 @@ async def plan(
     ``expected`` replaces the saved settings of topics, and adds topics and groups. ``only`` selects
     topics. ``edited`` accepts files that differ from the report. Raises :class:`RestoreError` with
     all reasons against a restore, or a ``CursusError``.
+
+    No request can make a log begin above offset 0. With ``may_begin_above_zero``, the caller has
+    the broker's files, and moves each log to its ``first_offset`` before it executes the plan.
     """
-    planner = _Planner(client, salvage, expected or Expectations(), progress)
+    planner = _Planner(client, salvage, expected or Expectations(), progress, may_begin_above_zero)
     if missing_topics := sorted(set(only) - set(planner.topic_names)):
         hint = suggest_name(missing_topics[0], planner.topic_names)
         raise RestoreError(f"the salvage has no topic {', '.join(missing_topics)}{hint}")
@@ -177,10 +181,8 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
         )
         return
     if report.later_release:
-        yield (
-            "a later release wrote the storage, so keep it; this broker does not store its event "
-            "IDs, payload digests, append times, leader epochs or topic instances"
-        )
+        omissions = "; ".join(report.later_omissions or [LATER_RECORD_FIELDS])
+        yield f"a later release wrote the storage, so keep it. A restore leaves out {omissions}"
     yield from (f"never stored: {text}" for text in report.never_stored)
     # The storage is in an older format of upstream, which has no record of these matters.
     yield from report.old_format_limits
@@ -208,9 +210,15 @@ class _Planner:
     """Builds a :class:`Plan`, topic by topic and then for the groups."""
 
     def __init__(
-        self, client: Client, salvage: Salvage, expected: Expectations, progress: Progress
+        self,
+        client: Client,
+        salvage: Salvage,
+        expected: Expectations,
+        progress: Progress,
+        may_begin_above_zero: bool,
     ) -> None:
         self._client, self._progress = client, progress
+        self._may_begin_above_zero = may_begin_above_zero
         report = salvage.report
         self.result = Plan(salvage, notes=[*_salvage_notes(salvage), *salvage.notes])
         self.result.missing_data_notes.update(_loss_notes(report) if report else ())
@@ -397,6 +405,8 @@ class _Planner:
                 "in the --expect file, and delete the topic if it already exists"
             )
         log.is_event_sourced = wanted.event_sourcing
+        if log.report_entry and log.report_entry.begins_at_snapshots:
+            self._plan_start_versions(log)
         sources = (self._exact_offsets, self._dated_offsets, self._unproven_offsets)
         committed = [
             old_offset
@@ -404,6 +414,17 @@ class _Planner:
             for old_offset in by_partition[log.topic, log.partition].values()
         ]
         return await log.scan(committed, self._progress)
+
+    def _plan_start_versions(self, log: SavedLog) -> None:
+        """Let aggregates begin at their snapshots, or say that this restore cannot."""
+        start_versions = log.find_start_versions(find_snapshot_versions(log))
+        if self._may_begin_above_zero:
+            log.start_versions = start_versions
+        elif start_versions:
+            self.result.left_out.append(
+                f"{log}: {format_quantity(len(start_versions), 'aggregate')} whose first events a "
+                "snapshot has replaced. Only `inspect-db recover` can keep such aggregates"
+            )
 
     async def _plan_partition(
         self,
@@ -426,7 +447,8 @@ class _Planner:
             end = description.partitions[log.partition].hwm
         records.check_length(log, end)
         if not end:
-            on_broker = BrokerProgress()
+            end = log.first_offset
+            on_broker = BrokerProgress(end, verified_count=end, epoch=end)
         elif existing and self._has_access(existing):
             on_broker = await records.compare(self._client, log, existing, self._progress)
         else:
@@ -486,13 +508,22 @@ class _Planner:
                 continue
             on_broker = await self._client.group(name) if name in existing else None
             if reason := _find_reason_to_omit(group, on_broker, has_topic=bool(partition_counts)):
-                result.left_out.append(f"group {name} on {group.topic}, because {reason}")
+                result.left_out.append(
+                    f"group {name} on {group.topic}, because {reason}{self._describe_offsets(name)}"
+                )
             else:
                 self._add_group(group, on_broker, partition_counts)
-        result.fallback_positions = self._translate_offsets(self._dated_offsets)
-        result.unproven_positions = self._translate_offsets(self._unproven_offsets)
+        restored = {group.group for group in result.groups}
+        result.fallback_positions = self._translate_offsets(self._dated_offsets, restored)
+        result.unproven_positions = self._translate_offsets(self._unproven_offsets, restored)
         if result.positions is not None:
-            result.positions = self._translate_offsets(self._exact_offsets)
+            result.positions = self._translate_offsets(self._exact_offsets, restored)
+
+    def _describe_offsets(self, group: str) -> str:
+        """Say where a group that is left out would continue, so that its owner can commit that."""
+        positions = self._translate_offsets(self._exact_offsets, {group})
+        offsets = ", ".join(f"{it.topic} partition {it.partition}: {it.offset}" for it in positions)
+        return f". Its offsets in the new logs are {offsets}" if offsets else ""
 
     def _add_group(
         self, group: SavedGroup, on_broker: GroupStatus | None, partition_counts: list[int]
@@ -514,15 +545,14 @@ class _Planner:
             notes.append(f"group {name} has members, which read the records again")
         self.result.groups.append(SavedGroup(name, group.topic, offsets={}, partitions=count))
 
-    def _translate_offsets(self, committed: _Committed) -> list[Position]:
-        """Translate the old offsets of the restored groups."""
-        restored_groups = {group.group for group in self.result.groups}
+    def _translate_offsets(self, committed: _Committed, groups: Collection[str]) -> list[Position]:
+        """Translate the old offsets of these groups."""
         positions = (
             Position(group, log.topic, log.partition, log.new_offsets[old_offset], old_offset)
             for topic in self.result.topics
             for log in (item.log for item in topic.partitions)
             for group, old_offset in committed[log.topic, log.partition].items()
-            if group in restored_groups
+            if group in groups
         )
         return sorted(positions, key=lambda item: item.group)
 

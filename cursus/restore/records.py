@@ -81,7 +81,7 @@ async def compare(
         )
     compacted = "compact" in topic.policy.cleanup_policy
     saved = chain.from_iterable(block.rows for block in log.read_sendable_blocks())
-    next_offset = 0
+    next_offset = log.first_offset
     verified_count = 0
     last: Record | None = None
     reader = Consumer(
@@ -114,7 +114,7 @@ async def compare(
 
 def check_length(log: SavedLog, end: int) -> None:
     """Raise :class:`RestoreError` if a log that ends at ``end`` is longer than the saved one."""
-    if end > log.record_count:
+    if end > log.end_offset:
         saved = format_quantity(log.record_count, "record")
         raise _other_records_error(
             log, f"its log ends at offset {end}, but the salvage has {saved}"
@@ -164,7 +164,7 @@ async def send(
     Returns the digests of the whole saved log.
     """
     digests = Digests()
-    batches = _batches_after(log.read_sendable_blocks(), on_broker.end, digests)
+    batches = _batches_after(log.read_sendable_blocks(), on_broker.end - log.first_offset, digests)
     batch = next(batches, None)
     while batch is not None:
         store_task = start_task(_store_batch(client, connection, log, on_broker, batch))
@@ -199,10 +199,10 @@ async def matches_digests(
     """Does the broker serve exactly these records? If not, :func:`compare` finds the reason."""
     name = f"reader-{client.unique_name()}"
     fetched_digests = Digests()
-    next_offset = 0
+    next_offset = log.first_offset
     request = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
     request["isolation"] = "read_uncommitted"
-    while next_offset < log.record_count:
+    while next_offset < log.end_offset:
         try:
             data = await client.ask(
                 Command.CONSUME, request | {"offset": next_offset}, shared=connection
@@ -223,7 +223,7 @@ async def matches_digests(
         fetched_digests.add(columns.fields_from_page(page))
         next_offset += count
         progress("comparing", count)
-    return next_offset == log.record_count and fetched_digests.result() == expected.result()
+    return next_offset == log.end_offset and fetched_digests.result() == expected.result()
 
 
 async def _store_batch(

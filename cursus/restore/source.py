@@ -23,7 +23,7 @@ import asyncio
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress, islice
@@ -36,7 +36,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.recovery import jsonl, salvage_report
-from cursus.formats.recovery.event_order import EventOrder
+from cursus.formats.recovery.event_order import EventOrder, find_start_versions
 from cursus.formats.recovery.jsonl import RecordLine, from_json_data
 from cursus.formats.recovery.salvage_report import Report, Salvaged
 from cursus.host.user_files import read_limited
@@ -323,7 +323,7 @@ def _require_versions(schema: int, aggregate: int) -> None:
 
 @dataclass
 class SavedLog:
-    """One saved partition. :meth:`scan` sets the fields after ``is_event_sourced``."""
+    """One saved partition. :meth:`scan` sets the fields after ``start_versions``."""
 
     topic: str
     partition: int
@@ -332,6 +332,9 @@ class SavedLog:
     report_entry: Salvaged | None = None
     #: Does the topic use event sourcing? The planner sets this before the scan.
     is_event_sourced: bool = False
+    #: The version of each aggregate whose earlier events a snapshot replaces. The planner sets
+    #: this before the scan, if the broker's log can begin above offset 0.
+    start_versions: dict[bytes, int] = field(default_factory=dict)
     #: The number of records to send.
     record_count: int = 0
     #: The digest of the last of them.
@@ -344,14 +347,36 @@ class SavedLog:
     def __str__(self) -> str:
         return f"{self.topic} partition {self.partition}"
 
+    @property
+    def first_offset(self) -> int:
+        """The new offset of the first record. Only above 0 may an aggregate lack first events."""
+        return 1 if self.start_versions else 0
+
+    @property
+    def end_offset(self) -> int:
+        """The new offset after the last record."""
+        return self.first_offset + self.record_count
+
+    def find_start_versions(self, snapshots: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Return where the aggregates begin, given the version of each one's last snapshot."""
+        events = (
+            event
+            for block in self.file.read_blocks()
+            for event in zip(
+                block.byte_column("key"), block.column("aggregate_version"), strict=True
+            )
+        )
+        return find_start_versions(events, snapshots)
+
     def read_sendable_blocks(self) -> Iterator[Block]:
         """The records to send, in batches."""
         blocks = self.file.read_blocks()
-        return self._filter_sendable(blocks, EventOrder()) if self.held_back else blocks
+        order = EventOrder(self.start_versions)
+        return self._filter_sendable(blocks, order) if self.held_back else blocks
 
     def select_sendable(self, values: Iterator[int]) -> Iterator[int]:
         """Of a value for each line of the file, keep those of the records to send."""
-        order = EventOrder()
+        order = EventOrder(self.start_versions)
         is_sendable = (it for block in self.file.read_blocks() for it in block.admit_events(order))
         return compress(values, is_sendable) if self.held_back else values
 
@@ -367,14 +392,14 @@ class SavedLog:
 
         Returns the version that each aggregate will have.
         """
-        order = EventOrder()
+        order = EventOrder(self.start_versions)
         seemed_unedited = self.file.is_unedited
         untranslated = sorted(set(committed), reverse=True)
-        count = 0
+        end = self.first_offset
         for block in self._filter_sendable(self.file.read_and_verify_blocks(), order):
             if untranslated and block.lines:
-                self._translate_offsets(untranslated, block.offsets, first_new_offset=count)
-            count += len(block.lines)
+                self._translate_offsets(untranslated, block.offsets, first_new_offset=end)
+            end += len(block.lines)
             if block.lines:
                 self.last_digest = digest_of(block.with_lines(block.lines[-1:]).rows[0])
             progress("checking", len(block.lines))
@@ -382,14 +407,14 @@ class SavedLog:
         # The checksum has revealed an edit, so scan again with all checks.
         if seemed_unedited and not self.file.is_unedited:
             return await self.scan(committed, no_progress)
-        self.record_count = count
+        self.record_count = end - self.first_offset
         self.held_back = order.held_back
-        self.new_offsets.update(dict.fromkeys(untranslated, count))
+        self.new_offsets.update(dict.fromkeys(untranslated, end))
         if self.report_entry is not None and not self.report_entry.complete:
             # The last records may come from the transaction journal instead of the log. If the log
             # has lost its end, a committed offset can seem to be past them, although the group has
             # read other records at those offsets. So no group may start after the first of them.
-            readable_end = max(count - self.report_entry.from_journal, 0)
+            readable_end = max(end - self.report_entry.from_journal, self.first_offset)
             self.new_offsets = {
                 old: min(new, readable_end) for old, new in self.new_offsets.items()
             }

@@ -39,7 +39,7 @@ def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> 
         unchecked = chain(_iter_unchecked(log) if log else (), repeat(False))
         known = log.select_sendable(read_seconds(times_dir / log.file.path.name)) if log else ()
         seconds = chain(known, repeat(0))
-        next_offset = 0
+        next_offset = log.first_offset if log else 0
         for entry in group:
             base = entry.base or 0
             for values in (unchecked, seconds):
@@ -55,11 +55,11 @@ def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> 
 
 
 def _iter_unchecked(log: SavedLog) -> Iterator[bool]:
-    """For each new offset from 0 on, say whether its record was unchecked. The rest were not."""
+    """For each record that was sent, say whether it was unchecked. The rest were not."""
     ranges = log.report_entry.unchecked if log.report_entry else None
     assert ranges is not None  # only a stored report can lack them, and this one is new
     borders = [border for first, last in ranges for border in (first, last + 1)]
-    # The n-th line that was sent has the new offset n, and names the old one.
+    # Each line names the old offset of its record.
     for block in log.read_sendable_blocks() if ranges else ():
         yield from [
             it.offset is None or bisect_right(borders, it.offset) % 2 == 1 for it in block.lines

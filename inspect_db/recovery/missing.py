@@ -44,8 +44,8 @@ def list_missing(
         yield Missing("settings", count, text, tuple(topics_without_settings))
     yield from _list_missing_groups(report, restore_plan)
     if report.later_release:
-        text = "Keep the old directory: it has data that only a later upstream release can store"
-        yield Missing("later_release", count=None, text=text, details=report.later_release)
+        text = "Keep the old directory, because the new one lacks what only upstream can store"
+        yield Missing("later_release", count=None, text=text, details=report.later_omissions)
     if report.old_format_limits:  # what an old release never recorded, which is no sign of a loss
         text = "Check that the new directory has all topics and records that you expect"
         yield Missing("unknowable", count=None, text=text, details=report.old_format_limits)

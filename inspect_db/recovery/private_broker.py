@@ -75,6 +75,7 @@ class PrivateBroker:
 
     def __init__(self, staging: StagingDirectory, settings: Mapping[str, Any]) -> None:
         self._staging = staging
+        self.log_dir = staging.log_dir
         self._settings = {
             **settings,
             **dict.fromkeys(_DISABLED_TIMERS, _NEVER_MS),

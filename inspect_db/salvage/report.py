@@ -7,6 +7,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.console.shell import quote_option
+from cursus.formats.metadata.later_manifest import without_later_settings
 from cursus.formats.recovery.incomplete_transactions import IncompleteTransaction
 from cursus.formats.recovery.salvage_report import (
     LastCommit,
@@ -22,7 +23,13 @@ from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.passed_records import find_passed_records
 from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.consumers.staleness import Staleness
-from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage, LossPlace
+from inspect_db.salvage.directory import (
+    MARKER_LOST,
+    NO_MANIFEST,
+    NOT_SERVED,
+    DirectorySalvage,
+    LossPlace,
+)
 from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.salvage.metadata import definitions, later_release
 from inspect_db.salvage.reading.log_end import has_lost_end, warn_of_unproven_gaps
@@ -82,12 +89,14 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     if any(it.ref.internal or directory.is_selected(it.ref.topic) for it in mismatch.segments):
         caveats = (*mismatch.list_caveats(), *caveats)
     caveats += tuple(_warn_of_unconfirmed_topics(partitions, only_in_backups))
+    caveats += tuple(_warn_of_lost_markers(directory, topics))
     notes += caveats
     fallback = directory.consumers.fallback_offsets.safe
     return Report(
         complete=all(item.complete for item in partitions),
         only_topic=",".join(directory.only_topics) or None,
         later_release=plan.release.formats if plan.release.age == "later" else (),
+        later_omissions=tuple(later_release.list_left_out(plan, directory.settings_of_topics)),
         notes=tuple(notes),
         topics=tuple(_describe_topic(directory, name) for name in topics),
         offsets_replayed=not groups.doubt,
@@ -114,6 +123,14 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
             directory.earlier_reads,
         ),
     )
+
+
+def _warn_of_lost_markers(directory: DirectorySalvage, topics: Sequence[str]) -> Iterator[str]:
+    if names := [name for name in topics if directory.get_topic_state(name) == MARKER_LOST]:
+        yield (
+            f"no marker shows that the last truncation of {format_names(names)} has finished, and "
+            "the records are kept. If the broker stopped during that truncation, repeat it"
+        )
 
 
 def _warn_of_unconfirmed_topics(
@@ -190,11 +207,11 @@ def _locate_loss(directory: DirectorySalvage, item: Salvaged) -> LossPlace:
 
 
 def _describe_topic(directory: DirectorySalvage, name: str) -> SavedTopic:
-    later_format_topics = (
-        directory.plan.manifest.later.topics if directory.plan.manifest.later else {}
-    )
-    extra_settings = later_format_topics[name].additions() if name in later_format_topics else {}
-    return SavedTopic(name, directory.settings_of_topics.get(name), extra_settings)
+    definition = directory.settings_of_topics.get(name)
+    if definition is None or directory.plan.release.age != "later":
+        return SavedTopic(name, definition)
+    later_settings = later_release.find_later_settings(directory.plan, definition)
+    return SavedTopic(name, without_later_settings(definition), later_settings)
 
 
 def _list_notes(
@@ -204,9 +221,9 @@ def _list_notes(
     plan = directory.plan
     topics = sorted({item.topic for item in partitions})
     notes = [
-        f"{name}: {NOT_SERVED[storage.state]}"
+        f"{name}: {NOT_SERVED[state]}"
         for name in topics
-        if (storage := plan.topics.topics.get(name)) and storage.state in NOT_SERVED
+        if (state := directory.get_topic_state(name)) in NOT_SERVED
     ]
     for orphan in directory.redundant_folders:
         note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"

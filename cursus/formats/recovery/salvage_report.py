@@ -43,6 +43,10 @@ from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, Incomp
 FILE_NAME: Final = "salvage.json"
 #: The producer ID of all restored records.
 RESTORE_PRODUCER: Final = "restore"
+#: What every restore leaves out if a later release wrote the storage.
+LATER_RECORD_FIELDS: Final = (
+    "event IDs, payload digests, append times, leader epochs and topic instances"
+)
 
 #: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
 #: decode it, and ``missing`` that it is lost. ``compacted`` means that a later record supersedes
@@ -197,6 +201,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     #: The first and last offset of each range whose records had no checksum where they were found.
     #: A stored report may lack the field. It is then ``None``, and no record was checked.
     unchecked: tuple[tuple[int, int], ...] | None = None
+    #: The log began above offset 0, and a snapshot stood in for the events before it.
+    begins_at_snapshots: bool = False
 
     @property
     def changed_without_copy(self) -> set[int]:
@@ -248,7 +254,8 @@ class Salvaged(msgspec.Struct, frozen=True):
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
     """A topic. Without a ``definition``, its settings are unknown, including who has access.
 
-    ``later`` has the fields that the manifest of a later release adds to the definition.
+    ``later`` has the fields that the manifest of a later release adds to the definition, and its
+    values of those that this broker would refuse.
     """
 
     topic: str
@@ -324,6 +331,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     only_topic: str | None
     #: The signs that a later release wrote the storage.
     later_release: tuple[str, ...]
+    #: What only that release can store, so that a restore leaves it out. Each is a noun phrase.
+    later_omissions: tuple[str, ...] = ()
     #: Warnings that do not mean that records are missing.
     notes: tuple[str, ...]
     topics: tuple[SavedTopic, ...]

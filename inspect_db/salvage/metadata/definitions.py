@@ -79,7 +79,7 @@ def read_declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefin
         canonical_json.parse(data)  # refuses duplicate keys
         topics = msgspec.json.decode(data, type=_AnyManifest).topics
         for item in topics:
-            topic_manifest.normalize_policy(item.policy)
+            topic_manifest.normalize_policy(later_manifest.without_later_settings(item).policy)
         if any(map(_has_damaged_name, msgspec.json.decode(data)["topics"])):
             return None
     except OSError, ValueError, FormatError, canonical_json.JsonError, msgspec.MsgspecError:

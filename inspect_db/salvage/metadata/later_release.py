@@ -1,19 +1,24 @@
-"""Decide whether all records can be read from a directory that a later upstream release wrote.
+"""Say what a salvage cannot read or carry over from a directory of a later upstream release.
 
-This broker refuses to start on newer formats, and its startup check reports each as a ``Finding``.
-A *salvage*, the export of a directory's readable records, can decode many of them, so those
-findings mean no loss. But unknown files, unfinished operations and other cluster nodes may hold
-further records. The salvage then reports that it is incomplete.
+A *salvage* is the export of a directory's readable records. It can decode the later formats, but
+unknown files and settings, unfinished operations and other cluster nodes may hold further records.
+The salvage then reports that it is incomplete. A recovery writes this broker's formats, which have
+no place for some of what it has read.
 
 Source: docs/spec/later-generations.md.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from typing import Final
 
 from cursus import layout
 from cursus.catalogue.findings import Finding
+from cursus.console.display import shorten
 from cursus.formats.consumer_offsets.later_records import RESERVATIONS
+from cursus.formats.metadata.later_manifest import without_later_settings
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.salvage_report import LATER_RECORD_FIELDS
 from cursus.layout import FileKind
 from cursus.replay import release
 from cursus.replay.checks.later_groups import LaterResult
@@ -22,22 +27,58 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 
 _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
+#: The members of a topic that name its instance, and that nobody has chosen.
+_IDENTITY: Final = frozenset({"instance_id", "truncate_revision", "truncate_epoch"})
 
 
 def is_decoded(item: Finding, plan: Plan) -> bool:
     """Is this finding only about a format that this broker rejects, but a salvage can read?"""
-    if release.later_format(item) is None:
-        # Not a later format. An older format is readable too, unless it is marked "undecoded".
-        return release.is_only_about_format(item) and item.detail.get("older_name") != "undecoded"
-    if item.path == layout.MANIFEST:
+    if item.path == layout.MANIFEST and plan.release.age == "later":
         return plan.manifest.later is not None  # set if the newer manifest could be parsed
-    if item.path == layout.JOURNAL:
-        return item.detail["later_format"] in {"journal version 2", "journal version 3"}
-    return not release.is_unknown_record(item)
+    # An older format is readable too, unless it is marked "undecoded".
+    is_unknown = release.is_unknown_format(item) or item.detail.get("older_name") == "undecoded"
+    return release.is_only_about_format(item) and not is_unknown
 
 
-def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:
+def list_left_out(
+    plan: Plan, definitions: Mapping[str, TopicDefinition] | None = None
+) -> list[str]:
+    """Name what a recovery leaves out although nothing is damaged, the most important first.
+
+    Each item is a noun phrase. ``definitions`` replace those of the plan's manifest.
+    """
+    if plan.release.age != "later":
+        return []
+    manifest = plan.manifest.later
+    items = []
+    for name, definition in sorted((definitions or plan.manifest.by_name).items()):
+        settings = find_later_settings(plan, definition).items()
+        if texts := [f"{key}={str(it).lower()}" for key, it in settings if key not in _IDENTITY]:
+            items.append(f"{' and '.join(texts)} of the topic {name}")
+    for topic, member in manifest.unknown_members if manifest else ():
+        owner = f"the topic {topic}" if topic else "the manifest"
+        items.append(f'the unknown setting "{shorten(member)}" of {owner}')
+    for name, group in sorted(plan.consumers.groups.items()):
+        if "," in group.topic:
+            items.append(f"the group {name} with its offsets, because it reads {group.topic}")
+    return [*items, LATER_RECORD_FIELDS]
+
+
+def find_later_settings(plan: Plan, definition: TopicDefinition) -> dict[str, str | int | bool]:
+    """Return the settings of a topic that this broker lacks or would refuse."""
+    accepted = asdict(without_later_settings(definition).policy)
+    refused = {name: it for name, it in asdict(definition.policy).items() if it != accepted[name]}
+    topic = plan.manifest.later.topics.get(definition.name) if plan.manifest.later else None
+    return refused | (topic.additions() if topic else {})
+
+
+def list_unknowns(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, str | None, int | None]]:
     """Yield each reason why records may be elsewhere, with its topic and partition if any."""
+    manifest = plan.manifest
+    if manifest.present and manifest.definitions is None:
+        yield "the manifest of this later release is damaged, or has an unknown format", None, None
+    for topic, member in manifest.later.unknown_members if manifest.later else ():
+        yield f'it is unknown what "{shorten(member)}" in the manifest means', topic or None, None
     unknown_paths = []
     is_cluster = False
     for entry in evidence.entries:

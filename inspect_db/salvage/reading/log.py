@@ -25,6 +25,7 @@ import numpy as np
 from cursus import layout
 from cursus.catalogue.findings import FormatError
 from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.log_start import StartRecord
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import (
@@ -40,7 +41,7 @@ from cursus.replay.checks.log_start import read_start_record
 from cursus.replay.checks.lost_end import KnownEnd
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
-from cursus.replay.losses import find_first_restorable, never_loses_log_start
+from cursus.replay.losses import find_first_restorable, find_retention_end, never_loses_log_start
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
@@ -151,7 +152,10 @@ class Log:
         self.rejected_backup_records: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
         self.key_source_end = 0
-        if startup_log:
+        if startup_log and startup_log.removals and plan.release.is_judged_by_writer:
+            # That broker keeps no start record, so the startup check has worked out the causes.
+            record = StartRecord(lifecycle_epoch=0, removals=startup_log.removals)
+        elif startup_log:
             record = startup_log.start_record
         else:
             record = read_start_record(evidence, *key, plan.find_lifecycle_epoch(topic))
@@ -175,6 +179,17 @@ class Log:
     def first_restorable(self) -> int:
         """No backup and no journal may fill an offset below this one."""
         return find_first_restorable(self.gap_classifier.removals)
+
+    @property
+    def begins_at_snapshots(self) -> bool:
+        """Does the broker take snapshots in place of the events before the start of this log?
+
+        A later release always does. This broker does if it has recovered a log of that release.
+        """
+        removals = self.gap_classifier.removals
+        if not (removals and self.definition and self.definition.event_sourcing):
+            return False
+        return self.plan.release.age == "later" or find_retention_end(removals) > 0
 
     def list_possible_restarts(self) -> list[int]:
         """Return the offsets at which a start can have continued this log after a lost end.

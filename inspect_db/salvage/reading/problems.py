@@ -106,10 +106,8 @@ class Problems:
         if changed := find_backup_change(plan.findings):
             self.add(f"{changed.path}: {changed.message}, so records of this backup may be wrong")
         if plan.release.age == "later":
-            for reason in later_release.list_unknowns(evidence):
+            for reason in later_release.list_unknowns(evidence, plan):
                 self.add(*reason)
-            if plan.manifest.present and plan.manifest.definitions is None:
-                self.add("the manifest of this later release is damaged, or has an unknown format")
 
     def add(self, text: str, topic: str | None = None, partition: object = None) -> None:
         """Add a problem of a partition, a topic or the whole directory."""

@@ -154,9 +154,12 @@ subscriptions as materialized (
     select group_name, epoch, topic, max(partition_count) as partition_count
     from lives cross join lifecycle_records using (group_name, epoch)
     where type = 'group_registration' and @is_in_history(state)
+      and (group_name, epoch) not in (select group_name, epoch from _listed_topics)
     group by group_name
 ),
 expected as (
+    select l.* from lives cross join _listed_topics as l using (group_name, epoch)
+    union all
     select * from subscriptions where topic not glob '*[*?]*'
     union all
     select g.group_name, g.epoch, t.topic, g.partition_count

@@ -11,6 +11,7 @@ from support.browse_help import Site
 from support.upstream_logs import HEALTHY, read_truth, unpack_log_dir
 
 import inspect_db
+from inspect_db.diff import compare
 from inspect_db.sql.catalogue import named_queries
 
 HOME = "/-/cursus/db"
@@ -202,3 +203,16 @@ def test_a_lost_record_is_still_a_gap_in_the_numbers_of_a_producer(tmp_path):
     with build(logs) as database:
         # Partition 1 had the number 88, and partition 2 has 87 and 89.
         assert (2, "text", 0, 88, 88) in [it[1:6] for it in database.query("producer_gaps").rows]
+
+
+def test_a_diff_shows_the_later_settings_and_leaves_nothing_out(tmp_path):
+    old, new = (unpack_log_dir("jan02-minimal", tmp_path / side) for side in "ab")
+    edit(
+        "__topic_metadata.json",
+        lambda data: b'"fixed_hash_key"'.join(data.rsplit(b'"hash_key"', 1)),
+    )(new)
+    result = compare(str(old), str(new), 0)
+    assert not result.not_compared
+    assert [it.message for it in result.changes if it.subject == "topic"] == [
+        "topic orders: partitioner changes from hash_key to fixed_hash_key"
+    ]

@@ -23,13 +23,7 @@ from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.passed_records import find_passed_records
 from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.consumers.staleness import Staleness
-from inspect_db.salvage.directory import (
-    MARKER_LOST,
-    NO_MANIFEST,
-    NOT_SERVED,
-    DirectorySalvage,
-    LossPlace,
-)
+from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage, LossPlace
 from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.salvage.metadata import definitions, later_release
 from inspect_db.salvage.reading.log_end import has_lost_end, warn_of_unproven_gaps
@@ -89,7 +83,6 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     if any(it.ref.internal or directory.is_selected(it.ref.topic) for it in mismatch.segments):
         caveats = (*mismatch.list_caveats(), *caveats)
     caveats += tuple(_warn_of_unconfirmed_topics(partitions, only_in_backups))
-    caveats += tuple(_warn_of_lost_markers(directory, topics))
     notes += caveats
     fallback = directory.consumers.fallback_offsets.safe
     return Report(
@@ -123,14 +116,6 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
             directory.earlier_reads,
         ),
     )
-
-
-def _warn_of_lost_markers(directory: DirectorySalvage, topics: Sequence[str]) -> Iterator[str]:
-    if names := [name for name in topics if directory.get_topic_state(name) == MARKER_LOST]:
-        yield (
-            f"no marker shows that the last truncation of {format_names(names)} has finished, and "
-            "the records are kept. If the broker stopped during that truncation, repeat it"
-        )
 
 
 def _warn_of_unconfirmed_topics(
@@ -221,9 +206,9 @@ def _list_notes(
     plan = directory.plan
     topics = sorted({item.topic for item in partitions})
     notes = [
-        f"{name}: {NOT_SERVED[state]}"
+        f"{name}: {NOT_SERVED[storage.state]}"
         for name in topics
-        if (state := directory.get_topic_state(name)) in NOT_SERVED
+        if (storage := plan.topics.topics.get(name)) and storage.state in NOT_SERVED
     ]
     for orphan in directory.redundant_folders:
         note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"

@@ -58,7 +58,7 @@ from inspect_db.salvage.backups.offset_limits import (
     find_limits,
     find_revived_groups,
 )
-from inspect_db.salvage.metadata import definitions
+from inspect_db.salvage.metadata import definitions, later_release
 from inspect_db.salvage.metadata.transactions import COMMIT_STATES, Journal
 from inspect_db.salvage.reading import blocks
 from inspect_db.salvage.reading.frames import HEADER_BYTES, LENGTH_BYTES
@@ -113,15 +113,51 @@ def find_positions(
 
     ``doubt`` is a reason to distrust the replayed offsets that the startup check does not show.
     """
+    is_replay_faithful = doubt is None
     doubt = definitions.find_doubt_about_offsets(plan) or doubt
     if doubt is None:
         return Positions(definitions.list_replayed_groups(plan))
-    if plan.release.age in {"older", "later"} or may_fail_checksum(
-        plan.findings, layout.INTERNAL_TOPIC
-    ):
+    may_be_changed = may_fail_checksum(plan.findings, layout.INTERNAL_TOPIC)
+    if plan.release.is_judged_by_writer and is_replay_faithful and not may_be_changed:
+        return _find_later_positions(plan, journal, doubt)
+    if plan.release.age in {"older", "later"} or may_be_changed:
         groups = definitions.list_readable_groups(plan)
         return Positions([structs.replace(item, inexact_reason=doubt) for item in groups], doubt)
     return _GroupRebuilder(plan, journal, backup_journals, read_log).rebuild_groups()
+
+
+def _find_later_positions(plan: Plan, journal: Journal, doubt: str) -> Positions:
+    """Return the groups of a damaged directory of a later release, whose records have checksums.
+
+    What the replay has found was once committed, so it can serve as a fallback. If
+    ``__consumer_offsets`` is whole, only a transaction can have committed more.
+    """
+    replayed = definitions.list_replayed_groups(plan)
+    is_whole = definitions.find_doubt_about_offsets(plan, {layout.INTERNAL_TOPIC}) is None
+    has_transactions = (
+        plan.transaction_epochs or journal.latest or any(later_release.describe_reservations(plan))
+    )
+    may_lack_commit = has_transactions and definitions.find_doubt_about_offsets(
+        plan, {layout.JOURNAL}
+    )
+    if is_whole and not may_lack_commit:
+        return Positions(replayed)
+    epochs = [_describe_last_epoch(plan, item, is_current=is_whole) for item in replayed]
+    known = {item.group: item for item in (*definitions.list_readable_groups(plan), *replayed)}
+    groups = [
+        structs.replace(known[name], offsets={}, inexact_reason=doubt) for name in sorted(known)
+    ]
+    return Positions(groups, None if is_whole else doubt, epochs)
+
+
+def _describe_last_epoch(plan: Plan, group: SavedGroup, *, is_current: bool) -> GroupEpoch:
+    epoch = plan.consumers.groups[group.group].epoch
+    histories = plan.consumers.snapshots.histories
+    entries = (
+        it for topic in group.offsets for it in histories.get((group.group, topic, epoch), ())
+    )
+    last_seen = max((entry.run.ended for entry in entries), default=0)
+    return GroupEpoch(group, epoch, None, last_seen, is_current)
 
 
 def restrict_positions(

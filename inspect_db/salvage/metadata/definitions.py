@@ -13,7 +13,7 @@ release is one of the upstream broker whose formats are newer than ours.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Any, Final
@@ -105,8 +105,11 @@ def _decode_reencoded_manifest(evidence: Evidence) -> Sequence[TopicDefinition]:
     return ()
 
 
-def find_doubt_about_offsets(plan: Plan) -> str | None:
-    """Return the first reason to distrust the committed offsets, or ``None``."""
+def find_doubt_about_offsets(plan: Plan, parts: Set[str] = _OFFSETS_DEPEND_ON) -> str | None:
+    """Return the first reason to distrust the committed offsets, or ``None``.
+
+    ``parts`` are the files and topics whose damage counts.
+    """
     consumers = plan.consumers
     is_older_release = plan.release.age == "older"
     has_unversioned = any(it.code in codes_with(Trait.UNVERSIONED_OFFSETS) for it in plan.findings)
@@ -126,7 +129,7 @@ def find_doubt_about_offsets(plan: Plan) -> str | None:
             continue  # the offset is right, and the log is too short
         if item.code == INCREMENTAL:
             return item.message  # an incremental archive has only some of the files
-        if collect_names(find_involved_parts([item], plan)) & _OFFSETS_DEPEND_ON:
+        if collect_names(find_involved_parts([item], plan)) & parts:
             return f"{item.path}: {item.message}"
     if isinstance(consumers, LaterResult):
         return consumers.doubt

@@ -43,7 +43,7 @@ def command() -> None:
 
 
 @command.command("new")
-@click.argument("log_dir", type=PATH)
+@click.argument("log_dir", type=PATH, is_eager=True)
 @click.argument("name")
 @click.option(
     "-o",

@@ -104,6 +104,11 @@ def encode_hwm(offset: int) -> bytes:
     return b"%d\n" % min(offset, UINT64[1])
 
 
+def encode_later_hwm(offset: int) -> bytes:
+    """Encode a high-watermark checkpoint in the JSON form of later releases."""
+    return b'{"version":2,"hwm":%d}\n' % offset
+
+
 def decode_lifecycle_epoch(data: bytes) -> int:
     """Decode a lifecycle marker. The epoch must be above 0.
 

@@ -95,6 +95,11 @@ def checksum_matches(data: bytes | memoryview) -> bool:
     return len(data) >= 8 and int.from_bytes(data[-4:], "big") == crc32c(data[:-4])
 
 
+def with_checksum(data: bytes) -> bytes:
+    """Return ``data``, followed by its checksum."""
+    return data + crc32c(data).to_bytes(4, "big")
+
+
 def checksum_error(data: bytes) -> FormatError:
     """Return the error for a record that does not match its checksum."""
     text = "CRC32C at the end of the record does not match"

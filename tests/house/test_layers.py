@@ -158,7 +158,7 @@ REPLAY_ORDER = (
     {"survey"},
     {"scan", "index_check"},
     {"checks"},
-    {"changes", "older_generations", "release", "later_release"},
+    {"changes", "older_generations", "release", "later_start"},
     {
         "startup",
         "plan",

@@ -107,7 +107,10 @@ class TestFilesThatUpstreamNeverUpdates:
 
     def test_offsets_that_it_has_reused(self, tmp_path):
         logs = unpack_log_dir("py033-up-to-jan02", tmp_path)
-        write_log(logs, "orders", [frame(5, "orders", it, b"new") for it in range(30)])
+        # A checksum accuses only a record of its own length. The later fields take 16 bytes.
+        length = 4 + int.from_bytes((logs / FIRST_LOG).read_bytes()[:4])
+        payload = bytes(256 + length + 16 - len(frame(5, "orders", 0, b"")))
+        write_log(logs, "orders", [frame(5, "orders", it, payload) for it in range(30)])
         (logs / FIRST_LOG).with_suffix(".index").write_bytes(b"")
         (logs / "orders/partition_0.producers").unlink()
         assert check(logs).verdict in STARTS

@@ -20,6 +20,7 @@ from cursus.layout import FileKind
 from cursus.replay.checks import later_aggregates
 from cursus.replay.checks.transaction_records import TransactionKey
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
+from cursus.replay.losses import find_retention_end
 from cursus.replay.plan import Partition, Plan
 
 _CHUNK = 1 << 20
@@ -84,6 +85,7 @@ def _find_partition_gaps(
     starts: dict[bytes, int] = {}
     if is_later := plan.release.is_judged_by_writer:
         uncommitted = later_aggregates.find_uncommitted(log, partition.transactions, plan.journal)
+    if is_later or find_retention_end(log.removals):  # a recovery carries the retention over
         starts = later_aggregates.find_start_versions(log, partition.aggregates.snapshots)
     reclaimed = starts if later_aggregates.may_have_reclaimed_events(log) else {}
     has_unknown_rules = plan.release.age != "current" and not is_later

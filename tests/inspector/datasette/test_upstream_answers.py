@@ -89,6 +89,7 @@ def test_a_healthy_directory_equals_its_ledger_and_has_no_alarm(name, tmp_path):
     alarm = r'class="[^"]*\bbad\b.{80}|may be incomplete\. It|does not read this|unknown field'
     pages = read_pages(logs)
     assert {at: found for at, page in pages.items() if (found := re.findall(alarm, page))} == {}
+    assert 'class="notice"' not in pages[HOME]
     for snapshot in truth["snapshots"]:
         (page,) = (
             page for at, page in pages.items() if at.endswith(f"{snapshot['key']} of events")

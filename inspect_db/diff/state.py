@@ -21,7 +21,6 @@ from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.console.terminal import format_quantity, format_range
 from cursus.replay import verdict_text
-from cursus.replay.release import WRITER_NOTE
 from inspect_db.diff.histories import Histories
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
@@ -120,10 +119,9 @@ def _compare_damage(pair: Pair) -> Iterator[Change]:
 
 def _compare_groups(pair: Pair) -> Iterator[Change]:
     for side in pair.sides:
-        if any(side.query(f"select 1 from findings where code = '{WRITER_NOTE}'")):
-            continue  # its groups follow the rules of the release that wrote them
-        table = "later_consumer_records"
-        if side.has_table(table) and any(side.query(f"select 1 from {table} limit 1")):
+        # The groups include the effect of every later record that the inspector understands.
+        unclear = "select 1 from later_consumer_records where problem is not null limit 1"
+        if side.has_table("later_consumer_records") and any(side.query(unclear)):
             pair.note_not_compared(
                 f"the groups and offsets that a later release wrote in {side.label}"
             )

@@ -180,7 +180,8 @@ def _read_blocking[Blocking: BlockingRecords](
     connection: SqlConnection, row_type: type[Blocking], where: str, values: Sequence[object]
 ) -> tuple[list[Blocking], int]:
     """Return the first rows, and the number of all."""
-    source = f"transaction_partitions where {_BLOCKS} and {where}"
+    # A later upstream release also writes to ``__consumer_offsets``, which has no consumers.
+    source = f"transaction_partitions where {_BLOCKS} and topic <> '__consumer_offsets' and {where}"
     first = f"{source} order by topic, partition, first_offset limit {LIST_LIMIT}"
     total = fetch_int(connection, f"select count(*) from {source}", values)
     return fetch_rows(connection, row_type, first, values), total

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 from support import later_storage as later
+from support.browse_help import Site
 from support.database_help import rows
 from support.upstream_logs import HEALTHY, read_truth, unpack_log_dir
 
@@ -206,3 +207,14 @@ def test_members_and_commits_prove_a_lost_registration(tmp_path):
     lost = {json.loads(detail)["group"] for (detail,) in details}
     assert lost == {"web", "billing", "both", "etl", "g-again"}
     assert ask("groups_of_missing_topics") == []
+
+
+@pytest.mark.slow
+def test_the_pages_list_a_group_with_each_topic_and_ignore_unused_default_groups(tmp_path):
+    build(unpack_log_dir("jan02-clean", tmp_path))
+    site = Site({"db": tmp_path / "groups.db"})
+    for topic, expected in (("audit", {"both", "etl"}), ("orders", {"both", "billing", "idle"})):
+        groups = site.json(f"/-/cursus/db/topic/{topic}.json")["groups"]
+        assert {it["group_name"] for it in groups} == {*expected, f"default-group@{topic}"}
+    assert "default-group@" not in site.page("/-/cursus/db")
+    assert site.json("/-/cursus/db/group/both.json")["undecided"] == []

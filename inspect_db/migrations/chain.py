@@ -69,6 +69,8 @@ def _migrate(copy: apsw.Connection, current: apsw.Connection, user_objects: User
         copy.execute(read_sql_script("load", "stalls.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
+        # Before schema 15, reports gave groups only if they had no later records.
+        failing_tables.discard("later_consumer_records")
         # What a build has filled stays readable, even if a new build would not fill it.
         tables = (coverage.tables | filled_tables) - failing_tables
         restrict(copy, replace(coverage, tables=tables))

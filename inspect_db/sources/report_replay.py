@@ -174,13 +174,17 @@ def _replay_consumers(combined: Reports, batches: Sequence[RowBatch]) -> Consume
     consumers = WriterReplay(partition_count) if is_later else ConsumerReplay(partition_count)
     for batch in batches:
         consumers.visit(batch)
-    return consumers.finish(
+    result = consumers.finish(
         bounds={
             (topic, number): (item.segments[0].base_offset, log_end(item))
             for (topic, number), item in partitions.items()
             if item.segments and topic not in damaged_topics
         }
     )
+    for group in result.groups.values():
+        if not group.topic:  # its topics are unknown, so it has no partitions to show
+            group.partition_count = 0
+    return result
 
 
 def log_end(partition: reports.Partition) -> int:

@@ -23,7 +23,6 @@ from typing import Final, NamedTuple
 
 from cursus.formats import record
 from cursus.formats.record import Record
-from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.salvage_report import FilledRange, Salvaged
 from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
@@ -229,7 +228,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     # If its settings are lost, a topic counts as event-sourced when it has aggregate files.
     topic_info = log.definition or (partition and partition.aggregates)
     is_event_sourced = bool(topic_info and topic_info.event_sourcing) and not log.is_older_release
-    order = EventOrder()
+    order = directory.create_event_order(log)
 
     def visit_record(subdirectory: str, item: Record, offset: int | None) -> None:
         # A salvage puts uncommitted and possibly corrupt records into a subdirectory.

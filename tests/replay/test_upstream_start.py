@@ -109,7 +109,7 @@ class TestFilesThatUpstreamNeverUpdates:
         logs = unpack_log_dir("py033-up-to-jan02", tmp_path)
         # A checksum accuses only a record of its own length. The later fields take 16 bytes.
         length = 4 + int.from_bytes((logs / FIRST_LOG).read_bytes()[:4])
-        payload = bytes(256 + length + 16 - len(frame(5, "orders", 0, b"")))
+        payload = bytes(length + 16 - len(frame(5, "orders", 0, b"")))
         write_log(logs, "orders", [frame(5, "orders", it, payload) for it in range(30)])
         (logs / FIRST_LOG).with_suffix(".index").write_bytes(b"")
         (logs / "orders/partition_0.producers").unlink()

@@ -227,7 +227,8 @@ def _describe_lost_first_events(salvage: DirectorySalvage, losses: Losses) -> It
             f"The first events of the {'aggregate' if len(names) == 1 else 'aggregates'} "
             f'{format_names(sorted(names))} of "{shorten(topic)}" are lost.'
         )
-    if names_by_topic:
+    # Upstream's later brokers answer with an error instead.
+    if names_by_topic and not salvage.plan.release.is_judged_by_writer:
         yield (
             "The broker serves the later events without an error, so a replay gives a wrong state. "
             "Only a snapshot that includes the lost events gives the right state."

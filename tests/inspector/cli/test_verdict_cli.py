@@ -109,7 +109,8 @@ def test_the_json_has_the_documented_shape(
     assert result.stderr == ""
     document = json.loads(result.stdout)
     assert list(document) == [
-        "log_dir", "as_of", "verdict", "startup_verdict", "in_use", "release", "checked_records",
+        "log_dir", "as_of", "verdict", "startup_verdict", "in_use", "release",
+        "broker", "broker_rules", "own_broker_verdict", "start_erases_records", "checked_records",
         "unchecked_records", "steps", "actions", "findings",
         "comparisons", "differences", "divergences", "lost_keys",
         "snapshot_comparisons", "snapshot_differences",

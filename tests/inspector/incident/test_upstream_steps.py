@@ -103,7 +103,8 @@ def test_steps_take_lost_records_from_a_healthy_copy(name, tmp_path):
 def test_lost_lifecycle_marker_can_be_written_again(tmp_path):
     name = "damaged/epoch-marker-lost"
     logs = unpack(name, tmp_path)
-    copy, *_ = verdict_document(logs)["way_out"]
+    copy, build, *_ = verdict_document(logs)["way_out"]
+    assert "the group both" in build["text"]  # a recovery would leave it out
     (command,) = (it for it in copy["text"].split("`") if it.startswith("echo"))
     follow({"way_out": [copy, {"command": command}]})
     assert verdict_document(logs)["verdict"] == "starts_clean"

@@ -50,9 +50,9 @@ def replace_bytes(path, old, new):
     path.write_bytes(path.read_bytes().replace(old, new))
 
 
-def test_a_healthy_directory_is_refused_but_has_no_damage(logs):
+def test_a_healthy_directory_has_no_damage(logs):
     ask = build_database(logs)
-    assert ask("select verdict from build") == [("refuses",)]
+    assert ask("select verdict from build") == [("starts_clean",)]
     assert ask("select * from damage") == []
     assert ask("select distinct ends from segments") == [("clean",)]
     assert ask("select code from findings where code = 'unknown_file'") == []
@@ -172,10 +172,9 @@ def test_a_wrong_checksum_is_damage(logs, capsys, at):
     replace_bytes(logs / LOG, b"parcel %d" % at, b"parcel X")
     assert run(["verdict", str(logs)]) == 5
     output = " ".join(capsys.readouterr().out.split())
-    assert "some of its files are also damaged" in output
-    assert "Its checksum does not match" in output
+    assert f"Bytes are damaged. {LOG}" in output
     ask = build_database(logs)
-    assert ask("select command from way_out") == [(None,)]
+    assert ask("select command from way_out")[1][0].startswith("inspect-db recover")
     assert ask("select first_offset, last_offset from damage where kind = 'damaged'") == [(at, at)]
     position = len(b"".join(later.parcels()[:at]))
     sql = "select path, position from findings where code = 'record_checksum_mismatch'"

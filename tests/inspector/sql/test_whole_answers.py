@@ -382,9 +382,8 @@ def test_the_table_topics_has_every_setting_of_the_manifest(reclaims, tmp_path):
         *(later_manifest.LaterTopic, later_manifest.LaterManifest),
     )
     members = {field.name for kind in decoded for field in fields(kind)}
-    assert members - settings.keys() == {
-        *"version topics definition policy unknown_members".split()
-    }
+    no_settings = {"version", "topics", "definition", "policy", "unknown_members"}
+    assert members - no_settings == settings.keys()
     document = {"version": 4, "retention_time": True, "topics": [topic | {"policy": policy}]}
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / layout.MANIFEST).write_text(json.dumps(document))

@@ -24,7 +24,8 @@ from cursus.evidence.detect import require_log_directory
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
 from cursus.replay.release import WRITER
-from inspect_db.check.judgement import read_release
+from cursus.replay.verdict_text import ERASES
+from inspect_db.check.judgement import read_headline, read_release
 from inspect_db.db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
 from inspect_db.load.backup_history.backups import list_backups
@@ -59,7 +60,9 @@ def read_state(path: str) -> State:
         ).fetchall()
         verdict = str(rows[0][0])
         if read_release(connection).is_judged_by_writer:
-            verdict += f" for {WRITER}"
+            verdict = f"{verdict} for {WRITER}"
+            if (title := read_headline(connection)[0]) == ERASES[0]:
+                verdict += f": {title}"
     return State(
         verdict,
         Counter(

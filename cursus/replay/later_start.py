@@ -160,12 +160,7 @@ class WriterRules:
             return _with_effect(item, "refuses", FINDINGS["journal_frame_checksum_mismatch"].action)
         if item.code == "journal_corrupt_non_tail":
             return _as_erasure(item)
-        if self._evidence.in_use:
-            text = f"{item.message}. A broker is using the directory and may be writing this frame"
-            return finding(
-                "write_in_progress", item.path, position=item.position, message=text, step=item.step
-            )
-        return _with_effect(item, "repairs")
+        return item
 
 
 def refer_to_inspector(log_dir: str) -> str:

@@ -522,6 +522,7 @@ class _Planner:
     def _describe_offsets(self, group: str) -> str:
         """Say where a group that is left out would continue, so that its owner can commit that."""
         positions = self._translate_offsets(self._exact_offsets, {group})
+        positions = positions or self._translate_offsets(self._dated_offsets, {group})
         offsets = ", ".join(f"{it.topic} partition {it.partition}: {it.offset}" for it in positions)
         return f". Its offsets in the new logs are {offsets}" if offsets else ""
 

@@ -3,6 +3,7 @@
 import json
 
 from support import later_storage as later
+from support.upstream_logs import unpack_log_dir
 
 from cursus.client import sync
 from inspect_db.cli.program import run as inspect
@@ -16,7 +17,7 @@ def test_records_and_snapshots_arrive_and_the_rest_is_named(cursus, broker, tmp_
     assert found.status == 3, found.err
     said = " ".join(found.err.split())
     assert "13 records, 3 snapshots" in said
-    assert "does not store its event IDs" in said
+    assert "A restore leaves out" in said
     assert "group audit on ledger,parcels, because a group of this broker cannot list" in said
     assert "COMPLETELY" not in said
     with (
@@ -26,6 +27,16 @@ def test_records_and_snapshots_arrive_and_the_rest_is_named(cursus, broker, tmp_
         assert [record.value for record in consumer] == [b"parcel %d" % at for at in range(10)]
     (position,) = json.loads((saved / "positions.json").read_bytes())["positions"]
     assert (position["group"], position["offset"]) == ("billing", 4)
+
+
+def test_aggregates_that_begin_at_a_snapshot_lead_to_recover(cursus, broker, tmp_path):
+    logs = unpack_log_dir("jan02-snapshot-retention", tmp_path / "old")
+    salvage(str(logs), str(tmp_path / "saved"))
+    found = cursus("restore", str(tmp_path / "saved"), "--execute")
+    said = " ".join(found.err.split())
+    assert found.status == 3
+    assert "2 aggregates whose first events a snapshot has replaced. Only `inspect-db rec" in said
+    assert "leaves out retention_bytes=3000 and snapshot_retention=state of the topic" in said
 
 
 def test_events_never_go_into_a_plain_topic(cursus, broker, tmp_path):

@@ -42,6 +42,7 @@ from inspect_db.salvage.metadata import later_release
 from inspect_db.salvage.metadata.transactions import COMMIT_STATES
 
 _OFFSETS_DEPEND_ON: Final = frozenset({layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
+_UNDEFINED_STORAGE: Final = "topic_storage_without_definition"
 
 
 class _AnyManifest(msgspec.Struct):
@@ -125,6 +126,9 @@ def find_doubt_about_offsets(plan: Plan, parts: Set[str] = _OFFSETS_DEPEND_ON) -
     for item in filter(concerns_salvage, plan.findings):
         if (item.code, item.path) in already_checked or later_release.is_decoded(item, plan):
             continue
+        is_about_manifest = item.path == layout.MANIFEST or item.code == _UNDEFINED_STORAGE
+        if is_about_manifest and layout.MANIFEST not in parts:
+            continue  # a lost manifest involves every topic
         if item.code == "committed_offset_out_of_range":
             continue  # the offset is right, and the log is too short
         if item.code == INCREMENTAL:

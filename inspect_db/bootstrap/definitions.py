@@ -110,6 +110,8 @@ def _choose_settings(
             return _TopicChoice(None, "defaults", has_undeclared_partitions=False)
         # Access is open by default, so any other policy has come from the manifest's entry.
         source = "defaults" if topic.auth_policy == "open" else "damaged manifest"
+    if topic.event_sourcing:  # only later releases allow limits for such a topic
+        topic = msgspec.structs.replace(topic, retention_hours=0, retention_bytes=0)
     # Whatever the source says, the topic needs every partition that has files.
     partitions_on_disk = on_disk.partitions if on_disk else 0
     return _TopicChoice(

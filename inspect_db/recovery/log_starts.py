@@ -16,7 +16,6 @@ from cursus.formats.metadata import aggregate_files, checkpoints, log_start
 from cursus.host.private_files import open_private, write_private
 from cursus.layout import FileKind
 from cursus.restore.plan import PartitionPlan
-from cursus.storage.disk.durable import DIRECTORY_MODE
 
 _LIMIT: Final = "snapshot_retention=state"
 
@@ -34,7 +33,7 @@ def move_log_start(log_dir: Path, partition: PartitionPlan) -> None:
     write_private(topic_dir / layout.start_file_name(number), log_start.encode(record))
     write_private(topic_dir / layout.hwm_file_name(number), checkpoints.encode_hwm(start))
     path = log_dir / layout.aggregate_path(log.topic, number, FileKind.AGGREGATE_SNAPSHOTS)
-    path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
+    path.parent.mkdir(topic_dir.stat().st_mode, exist_ok=True)
     with open_private(path, "wb") as file:
         for item in partition.snapshots.read_those_without_events():
             file.write(

@@ -171,9 +171,7 @@ def find_backup_offsets(
         if comparison.has_diverged:
             continue
         backup_plan = comparison.backup.plan
-        if backup_plan.release.age != "current" or definitions.find_doubt_about_offsets(
-            backup_plan
-        ):
+        if backup_plan.release.age == "older" or definitions.find_doubt_about_offsets(backup_plan):
             continue
         groups = []
         for group in definitions.list_replayed_groups(backup_plan):

@@ -187,7 +187,8 @@ class Log:
         A later release always does. This broker does if it has recovered a log of that release.
         """
         removals = self.gap_classifier.removals
-        if not (removals and self.definition and self.definition.event_sourcing):
+        may_have_events = self.definition is None or self.definition.event_sourcing
+        if not (removals and may_have_events):
             return False
         return self.plan.release.age == "later" or find_retention_end(removals) > 0
 

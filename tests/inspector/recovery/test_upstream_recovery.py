@@ -46,6 +46,8 @@ def read_value(record):
 def assert_equals_ledger(new_dir, truth):
     """The records are the same, and each group continues at the same one."""
     served = truth["served_before_stop"]
+    if "ledger/0" in served:  # upstream serves this record once it has aborted an open transaction
+        served["ledger/0"].append({"value": "plain-behind-open"})
     saved = {name: [] for name in served}
     for name, value in query(
         new_dir,
@@ -130,6 +132,15 @@ def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path):
                 store.append(key, b"next", version=version + 1)
 
 
+@pytest.mark.slow
+def test_reclaimed_aggregates_survive_a_damaged_manifest(tmp_path):
+    logs = unpack_log_dir(RECLAIMED, tmp_path)
+    edit_manifest(logs, "snapshot_retention", "snapshot_retentioo")
+    assert "left_out" not in recover(logs, tmp_path / "new")
+    versions = dict(query(tmp_path / "new", "select key, version from aggregates"))
+    assert versions == {"acct-old": 4, "acct-1": 60, "acct-new": 2}
+
+
 @pytest.mark.parametrize(
     ("versions", "admitted", "version"),
     [
@@ -169,3 +180,12 @@ def test_damage_elsewhere_does_not_drop_the_offsets(name, exact, fallback, tmp_p
         offsets = group["offsets"].items()
         found = {f"{topic}/{n}": at for topic, by_number in offsets for n, at in by_number.items()}
         assert {key: at for key, at in found.items() if at} == commits[group["group"]]
+
+
+def test_a_healthy_copy_has_the_offsets_of_a_lost_group(tmp_path):
+    logs = unpack_log_dir("damaged/lost-registration", tmp_path / "damaged")
+    copy = unpack_log_dir("jan02-clean", tmp_path / "copy")
+    run(["salvage", str(logs), "-o", str(tmp_path / "saved"), "--fill-from", str(copy)])
+    report = json.loads((tmp_path / "saved" / "salvage.json").read_bytes())
+    offsets = {it["group"]: it["offsets"] for it in report["dated_positions"]["groups"]}
+    assert offsets["g-again"] == {"again": {"0": 2}}

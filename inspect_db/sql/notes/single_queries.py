@@ -12,7 +12,6 @@ from cursus.console.display import shorten
 from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
-from cursus.replay.release import WRITER_NOTE
 from inspect_db.schema import SqlConnection, expand
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.notes import causes
@@ -56,7 +55,7 @@ def notes_on_unplanned_start(connection: SqlConnection, _: Values) -> tuple[str,
         "only this project's broker has a list of changes, and a later upstream release wrote this "
         "directory. For what that release does at its start, see the query findings_by_code."
     )
-    return (note,) if connection.execute(sql, (WRITER_NOTE,)).fetchall() else ()
+    return (note,) if connection.execute(sql, ("later_formats",)).fetchall() else ()
 
 
 def notes_on_unsearched(connection: SqlConnection, _: Values) -> tuple[str, ...]:

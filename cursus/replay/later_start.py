@@ -40,7 +40,7 @@ _EFFECTS: Final[frozendict[str, Effect]] = frozendict(
     snapshot_file_damaged="data_missing",
 )
 _SEVERITIES: Final[frozendict[Effect, Severity]] = frozendict(
-    refuses="error", data_missing="error", unknown="warning", repairs="warning"
+    {"refuses": "error", "data_missing": "error", "unknown": "warning", "repairs": "warning"}
 )
 #: A length that points past the end of the file looks like an unfinished append to the writer.
 _OVERLONG: Final = frozenset({"corrupt_non_tail", "record_length_corrupt"})

@@ -293,8 +293,6 @@ class TransactionIndex:
 
     def findings(self, journal: JournalReplay) -> Iterable[Finding]:
         """Report transactional records without markers, and markers that contradict the journal."""
-        if journal.later_versions and not journal.later_complete:
-            return  # the unreadable part of a later release's journal may contain the decisions
         for (name, epoch), marker in sorted(self.markers.items()):
             id_text = name.decode("utf-8", "surrogateescape")
             decision = journal.state_of(id_text, epoch)

@@ -91,11 +91,10 @@ class Subscriptions:
             life = (entry.group, entry.lifecycle_epoch)
             if entry.record_type == REGISTRATION and entry.version == 1:
                 self._named[life] = entry.topic
-            for source in (entry, *(entry.initial_offsets or ())):
-                if source.offsets:
-                    self._committed[life][source.topic].update(
-                        it.partition for it in source.offsets
-                    )
+            initial = ((it.topic, it.offsets) for it in entry.initial_offsets or ())
+            for topic, offsets in ((entry.topic, entry.offsets), *initial):
+                if offsets:
+                    self._committed[life][topic].update(it.partition for it in offsets)
 
     def complete(self, entry: Record) -> GroupRecord:
         """Return a valid record for a later entry. Its IDs are placeholders, and are not stored."""

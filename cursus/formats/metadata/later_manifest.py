@@ -122,7 +122,7 @@ def decode(data: bytes) -> LaterManifest:
             topic = _normalize(topic)
         except FormatError as error:
             text = f'topic "{shorten(name)}": {error.message}'
-            raise FormatError(error.code, text, **error.detail) from None
+            raise FormatError(error.code, text, position=None, **error.detail) from None
         _check_additions(topic)
         if name in topics:
             raise FormatError("topic_duplicate", f'topic "{name}" is declared twice')

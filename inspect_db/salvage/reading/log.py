@@ -152,6 +152,7 @@ class Log:
         self.rejected_backup_records: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
         self.key_source_end = 0
+        record: StartRecord | None
         if startup_log and startup_log.removals and plan.release.is_judged_by_writer:
             # That broker keeps no start record, so the startup check has worked out the causes.
             record = StartRecord(lifecycle_epoch=0, removals=startup_log.removals)

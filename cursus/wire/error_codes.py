@@ -249,6 +249,7 @@ _INTERNAL: Final = {
     "create_topic_failed": "The topic could not be created or changed.",
     "delete_topic_failed": "The topic could not be deleted.",
     "empty_command_response": "The command gave no answer.",
+    "events_unavailable": "Only a snapshot is left of events that the read asks for.",
     "find_coordinator_failed": "The coordinator could not be found.",
     "forward_to_coordinator_failed": "The request could not be forwarded to the coordinator.",
     "forward_to_leader_failed": "The request could not be forwarded to the leader.",

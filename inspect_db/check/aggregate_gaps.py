@@ -17,7 +17,7 @@ from cursus import layout
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
-from cursus.replay.checks import later_aggregates
+from cursus.replay.checks import aggregate_starts, later_aggregates
 from cursus.replay.checks.transaction_records import TransactionKey
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.losses import find_retention_end
@@ -86,8 +86,8 @@ def _find_partition_gaps(
     if is_later := plan.release.is_judged_by_writer:
         uncommitted = later_aggregates.find_uncommitted(log, partition.transactions, plan.journal)
     if is_later or find_retention_end(log.removals):  # a recovery carries the retention over
-        starts = later_aggregates.find_start_versions(log, partition.aggregates.snapshots)
-    reclaimed = starts if later_aggregates.may_have_reclaimed_events(log) else {}
+        starts = aggregate_starts.find_start_versions(log, partition.aggregates.snapshots)
+    reclaimed = starts if aggregate_starts.may_have_reclaimed_events(log) else {}
     has_unknown_rules = plan.release.age != "current" and not is_later
     # While a broker runs, the index can be ahead of the scan. Other releases maintain the index
     # differently.

@@ -64,6 +64,7 @@ def test_error_codes_are_those_of_the_vectors_and_of_later_decisions() -> None:
         for code, entry in ERROR_CODES.items()
     }
     added = {
+        "events_unavailable": ("internal", False),
         "invalid_handover": ("validation", False),
         "invalid_isolation": ("validation", False),
         "invalid_max_bytes": ("validation", False),

@@ -8,19 +8,22 @@ gets an event at its commit, and leaves out what a snapshot covered when the bro
 Source: docs/spec/later-generations.md, section 9.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from typing import override
 
 import numpy as np
 
-from cursus.catalogue.findings import Finding, finding
-from cursus.console.terminal import format_quantity
-from cursus.formats.fnv1a import fnv1a64
+from cursus.catalogue.findings import Finding
 from cursus.formats.metadata.index_columns import IndexColumns
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregate_reader import open_or_report
 from cursus.replay.checks.aggregate_snapshots import SnapshotRow
+from cursus.replay.checks.aggregate_starts import (
+    find_start_versions,
+    may_have_reclaimed_events,
+    report_uncovered_start,
+)
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex, read_index
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import TransactionIndex, TransactionKey
@@ -85,17 +88,6 @@ def select_committed_events(
     return aggregate_events(columns.rows(~is_hidden) if is_hidden.any() else columns)
 
 
-def find_start_versions(log: CheckedLog, snapshots: Iterable[SnapshotRow]) -> dict[bytes, int]:
-    """Return the version at which each key begins, if that is not 0."""
-    usable = (row for row in snapshots if row.current and row.is_intact and row.version)
-    return {row.key: row.version for row in usable} if log.log_start else {}
-
-
-def may_have_reclaimed_events(log: CheckedLog) -> bool:
-    """Does the log begin above offset 0, and can retention be the cause?"""
-    return bool(log.log_start) and all(item.cause != "lost" for item in log.removals)
-
-
 class LaterAggregateIndex(AggregateIndex):
     """Compares the events of a later release with its snapshots and its index."""
 
@@ -123,34 +115,9 @@ class LaterAggregateIndex(AggregateIndex):
                     break
         if may_have_reclaimed_events(log):
             starts = find_start_versions(log, snapshots)
-            findings += _report_uncovered_start(log, columns, starts, removed)
+            findings += report_uncovered_start(log, columns, starts, removed)
 
     @override
     def _needs_events(self, row: SnapshotRow) -> bool:
         # If all its events are before the log, the check of the log's start tells whether by right.
         return row.key in self.versions or not self._log_starts_above_zero
-
-
-def _report_uncovered_start(
-    log: CheckedLog, columns: IndexColumns, starts: Mapping[bytes, int], removed: dict[int, int]
-) -> Iterator[Finding]:
-    """Report it if events are gone that no snapshot covers. Retention never removes those."""
-    numbers, first_rows = np.unique(columns.key, return_index=True)
-    hashes, first_versions = columns.hashes[numbers].tolist(), columns.version[first_rows].tolist()
-    for key_hash, first in zip(hashes, first_versions, strict=True):
-        removed[key_hash] = max(first - 1, removed.get(key_hash, 0))
-    covered = {fnv1a64(key): version for key, version in starts.items()}
-    count = sum(version > covered.get(key_hash, 0) for key_hash, version in removed.items())
-    if starts and not count:
-        return
-    problem = "the partition has no snapshot"
-    if starts:
-        problem = f"no snapshot covers the earlier events of {format_quantity(count, 'aggregate')}"
-    yield finding(
-        "aggregate_start_missing",
-        log.topic,
-        message=f"the log of partition {log.partition} begins at offset {log.log_start}, but "
-        f"{problem}",
-        topic=log.topic,
-        partition=log.partition,
-    )

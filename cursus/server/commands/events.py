@@ -260,6 +260,9 @@ async def _read_events(
         if snapshot is not None and snapshot.version < from_version:
             snapshot = None
         first_version = snapshot.version + 1 if snapshot is not None else from_version
+        if first_version <= (reclaimed := events.reclaimed_version(key)):
+            text = f"retention has removed the events of the aggregate up to version {reclaimed}"
+            raise refuse("events_unavailable", reason=text)
         first_version = max(first_version, events.first_version(key))
         snapshot_bytes = snapshot.length if snapshot is not None else 0
         if page is None:

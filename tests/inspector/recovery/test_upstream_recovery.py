@@ -7,7 +7,7 @@ import pytest
 from support.upstream_logs import read_truth, unpack_log_dir
 
 import inspect_db
-from cursus.client import sync
+from cursus.client import BrokerFailed, Extras, VersionConflict, sync
 from cursus.formats.recovery.event_order import EventOrder, find_start_versions
 from cursus.testing import Broker
 from inspect_db.cli.program import run
@@ -112,6 +112,9 @@ def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path):
     assert list(recover(unpack_log_dir(RECLAIMED, tmp_path), first)) == ["later_release"]
     assert run(["verdict", str(first)]) == 0
     assert not recover(first, second)
+    (first / "SHA256SUMS+backup").unlink()  # it shows a loss only until the first start
+    (first / "accounts/partition_0/partition_0_snapshots.dat").unlink()
+    assert query(first, "select code from findings") == [("aggregate_start_missing",)]
     # Upstream lets a key begin at its snapshot only if the first segment begins above 0.
     (segment,) = (second / "accounts").glob("*.log")
     assert segment.name == f"partition_0_segment_{1:020d}.log"
@@ -128,6 +131,14 @@ def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path):
                 )
                 later = range(item["version"] + 1, version + 1)
                 assert [event.aggregate_version for event in history.events] == list(later)
+                with pytest.raises(BrokerFailed) as partial_read:
+                    store.read(item["key"], snapshot=False)
+                assert partial_read.value.code == "events_unavailable"
+                with pytest.raises(BrokerFailed, match="no longer has the events"):
+                    store.save_snapshot(item["key"], b"outdated", version=2)
+            assert store.read("acct-1", 41, snapshot=False).events[0].aggregate_version == 41
+            with sync.Producer(client) as producer, pytest.raises(VersionConflict):
+                producer.send("accounts", b"late", key="acct-9", extras=Extras(aggregate_version=7))
             for key, version in zip(keys, versions, strict=True):
                 store.append(key, b"next", version=version + 1)
 

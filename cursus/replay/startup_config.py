@@ -31,7 +31,8 @@ class StartupConfig:
     """The settings of a broker that affect its startup. A limit of ``None`` means no limit.
 
     ``index_bytes`` is the full size of a new offset index. ``retention_time`` is upstream's setting
-    ``log_retention_time_enabled``, and is ``None`` unless a configuration of upstream was read.
+    ``log_retention_time_enabled``, if that is known. ``of_writer`` is the same file as upstream
+    reads it, because only the startup check finds out who wrote a directory.
     """
 
     transactional_id_expiration_ms: int = DEFAULT_EXPIRATION_MS
@@ -40,6 +41,7 @@ class StartupConfig:
     max_partitions: int | None = None
     index_bytes: int = DEFAULT_INDEX_BYTES
     retention_time: bool | None = None
+    of_writer: StartupConfig | None = None
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> StartupConfig:
@@ -54,9 +56,12 @@ class StartupConfig:
     @classmethod
     def from_file(cls, loaded: LoadedConfig) -> StartupConfig:
         """Take the values of a file. The default limits of this broker are not upstream's."""
-        if loaded.is_for_upstream:
-            return replace(cls.from_settings(loaded.explicit), retention_time=loaded.retention_time)
-        return cls.from_config(loaded.config)
+        writer = replace(cls.from_settings(loaded.explicit), retention_time=loaded.retention_time)
+        return replace(cls.from_config(loaded.config), of_writer=writer)
+
+    def choose(self, *, for_writer: bool) -> StartupConfig:
+        """Return only the values of one broker."""
+        return self.of_writer if for_writer and self.of_writer else replace(self, of_writer=None)
 
     def to_settings(self) -> dict[str, int]:
         """Return the values that are set, by their keys in the configuration of a broker."""

@@ -27,7 +27,7 @@ class LoadedConfig:
     """A loaded configuration, with the source of each value and warnings for the log.
 
     Only :func:`load_to_predict` returns one that has ``problems``. The fields after that matter
-    only if the file ``is_for_upstream``; see :class:`Reader`.
+    only if the file is upstream's; see :class:`Reader`.
     """
 
     config: Config
@@ -36,7 +36,6 @@ class LoadedConfig:
     problems: tuple[Problem, ...] = ()
     unused_names: tuple[str, ...] = ()
     retention_time: bool = False
-    is_for_upstream: bool = False
 
     @property
     def explicit(self) -> dict[str, Any]:

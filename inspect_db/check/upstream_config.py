@@ -4,7 +4,6 @@ The file is then that broker's. Only some of its settings are known, so what thi
 would reject in the file is no mistake. It is named, because nothing has checked it.
 """
 
-import os
 from contextlib import suppress
 from dataclasses import replace
 
@@ -19,18 +18,16 @@ from inspect_db.failure import Failure
 
 
 def adapt_to_writer(loaded: LoadedConfig, path: str | None) -> LoadedConfig:
-    """Return the configuration as upstream's, if upstream wrote the evidence at ``path``."""
+    """Withdraw this broker's objections, if upstream wrote the evidence at ``path``."""
     # The rules of the verdict are those of a standalone broker.
     is_cluster = any(CLUSTER_MODE_KEY in problem.keys for problem in loaded.problems)
     # An archive is unpacked a second time only if this broker objects to the file.
-    if path is None or is_cluster or not (loaded.warnings or os.path.isdir(path)):
-        return loaded
-    if not _is_of_upstream(path):
+    if path is None or is_cluster or not (loaded.warnings and _is_of_upstream(path)):
         return loaded
     names = join_with_and(loaded.unused_names)
     warning = f"this release cannot check {names}, and assumes that upstream Cursus accepts that"
     warnings = (warning,) if loaded.unused_names else ()
-    return replace(loaded, problems=(), warnings=warnings, is_for_upstream=True)
+    return replace(loaded, problems=(), warnings=warnings)
 
 
 def _is_of_upstream(path: str) -> bool:

@@ -52,7 +52,9 @@ def command() -> None:
 def _add_task_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the argument and options that ``fleet verdict`` and ``fleet export`` share."""
     options = (
-        click.argument("paths", type=PATH, nargs=-1, required=True, metavar="SOURCE..."),
+        click.argument(
+            "paths", type=PATH, nargs=-1, required=True, metavar="SOURCE...", is_eager=True
+        ),
         click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects."),
         click.option(
             "--jobs",

@@ -229,7 +229,7 @@ def _warn_of_later_release(log_dir: str) -> None:
         )
 
 
-def _has_later_manifest(log_dir: str) -> bool:
+def has_later_manifest(log_dir: str) -> bool:
     """Does the manifest show a later release? Unlike a startup check, this reads no log."""
     try:
         with LogDirectory.at(log_dir) as evidence:
@@ -325,7 +325,7 @@ def _orphan_archive(arguments: Arguments) -> int:
             copy=_move_by_copy if by_copy else None,
         )
     except _FAILURES:
-        if result.problems or _has_later_manifest(log_dir):
+        if result.problems or has_later_manifest(log_dir):
             _warn_of_later_release(log_dir)
         raise
     finally:
@@ -365,7 +365,7 @@ def _links_separate(arguments: Arguments) -> int:
     """Separate hard links. Always prints the files that were separated, also after an error."""
     log_dir = arguments.values["log-dir"]
     require_log_directory(log_dir)
-    if _has_later_manifest(log_dir):
+    if has_later_manifest(log_dir):
         _warn_of_later_release(log_dir)
     separated: list[Writable] = []
     try:

@@ -32,9 +32,6 @@ from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 
 STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
 START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
-_START_UPSTREAM: Final = replace(
-    START, action="Start upstream Cursus, which accepts a recovered directory."
-)
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
 _BUILT: Final = PlannedStep("build", "The recovered directory is already built.")
 NEW_SERIES_ADVICE: Final = "If you make nightly backups, run the next one with `--new-series`."
@@ -43,6 +40,11 @@ _NEW_BACKUP: Final = PlannedStep(
     "Older backups no longer match, so take a new one, with `--new-series` if you use `--series`; "
     + NEW_COPY_ADVICE.lower(),
 )
+#: The operator of upstream's broker can have neither a series nor a live copy.
+_FOR_UPSTREAM: Final = {
+    START: replace(START, action="Start upstream Cursus, which accepts a recovered directory."),
+    _NEW_BACKUP: replace(_NEW_BACKUP, action="Older backups no longer match, so take a new one."),
+}
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (
     "Check with the team that runs the consumers, because offsets cannot be moved back."
@@ -271,7 +273,7 @@ def list_steps(
 
     def list_rest(offset_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
         steps = list_steps_after_replace(offset_steps, older_release=older_release)
-        return [_START_UPSTREAM if later_release and it == START else it for it in steps]
+        return [_FOR_UPSTREAM.get(it, it) for it in steps] if later_release else steps
 
     warning = warn_of_passed_records(offsets.passed_records)
     rest = list_rest(_plan_restoring(paths, settings, offsets, warning))

@@ -26,6 +26,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.salvage.metadata import definitions
+from inspect_db.salvage.metadata.later_release import is_left_out
 from inspect_db.salvage.reading.log import Log
 
 OffsetsByGroup = dict[str, dict[PartitionKey, int]]
@@ -42,13 +43,19 @@ class GroupOffsets:
 
     def predict_if_recovered(self) -> list[GroupPosition]:
         """Return where each group continues after a recovery into a new directory."""
-        return [
-            self._fallback_positions.get(group.group)
-            or GroupPosition.from_saved(
-                group, exact=not (group.inexact_reason or self._salvage.staleness.has_mixed_ages)
-            )
-            for group in self._salvage.consumers.positions.groups
-        ]
+        return list(map(self._predict_recovered, self._salvage.consumers.positions.groups))
+
+    def _predict_recovered(self, group: SavedGroup) -> GroupPosition:
+        if is_left_out(group.topic):
+            return GroupPosition(group.group, group.topic, offsets={}, exact=False)
+        is_exact = not (group.inexact_reason or self._salvage.staleness.has_mixed_ages)
+        fallback = self._fallback_positions.get(group.group)
+        return fallback or GroupPosition.from_saved(group, exact=is_exact)
+
+    def does_recovery_lose_offsets(self) -> bool:
+        """May a group continue earlier after a recovery than in this directory?"""
+        inexact = (it.name for it in self.predict_if_recovered() if not it.exact)
+        return any(any(self._replayed_offsets.get(name, {}).values()) for name in inexact)
 
     def predict_if_kept(self) -> list[GroupPosition]:
         """Return where each group continues in this directory, after the ``offset_resets``."""

@@ -10,13 +10,18 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue import FINDINGS
+from cursus.catalogue.findings import Finding
+from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.replay.interfaces import Evidence
 from cursus.replay.later_start import erases_records
 from cursus.replay.plan import Plan
-from inspect_db.check.steps import PlannedStep, has_step
+from inspect_db.check.steps import PlannedStep, add_notes, compose_text, has_step, split_sentences
 from inspect_db.incident import output_folder, step_order
-from inspect_db.incident.way_out import CommandContext
+from inspect_db.incident.damage import Damage
+from inspect_db.incident.way_out import CommandContext, add_optional_recovery
+from inspect_db.salvage.metadata import later_release
 
 START_MISSING: Final = "aggregate_start_missing"
 
@@ -66,6 +71,34 @@ def ask_for_snapshots(plan: Plan) -> Iterator[PlannedStep]:
             "Keep any file that it replaces, and run the verdict again.",
             "Without those snapshots, upstream Cursus cannot rebuild the aggregates.",
         )
+
+
+def offer_recovery(context: CommandContext, damage: Damage, fault: Finding) -> PlannedStep:
+    """Offer the recovery that cures ``fault``, but costs offsets or events that a start keeps."""
+    consequence, *_ = split_sentences(FINDINGS[fault.code].action)
+    step = PlannedStep("decide", f"Decide whether to keep the damage in {fault.path}.")
+    step = step.with_notes("after", consequence, "After a recovery, groups may reprocess records.")
+    blocked_events = damage.count_blocked_events()
+    # The variant with `--commit-offsets` would promise that groups continue where they stopped.
+    plain, *_ = add_optional_recovery(
+        step, "remove the damage", context, damage.salvage.evidence, damage.plan, blocked_events
+    )
+    return replace(plain, commits_offsets=None)
+
+
+def warn_of_left_out(steps: Sequence[PlannedStep], plan: Plan) -> list[PlannedStep]:
+    """Say what a recovery leaves out, in each step that runs or mentions one."""
+    if not (left_out := later_release.list_left_out(plan)):
+        return list(steps)
+    if has_step(steps, "build"):
+        steps = add_notes(steps, "applications", "before", *later_release.ask_to_set_up(left_out))
+    items = join_first(left_out, "; ", limit=10)
+    note = f"Upstream Cursus starts on the result, but a recovery leaves out {items}."
+
+    def is_about_recovery(step: PlannedStep) -> bool:
+        return step.kind == "build" or "`inspect-db recover" in compose_text(step)
+
+    return [it.with_notes("after", note) if is_about_recovery(it) else it for it in steps]
 
 
 def has_journal_without_frame(plan: Plan) -> bool:

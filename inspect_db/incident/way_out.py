@@ -305,16 +305,27 @@ def build_gap_steps(
     if layout.INTERNAL_TOPIC in topics:  # a series accepts only the gaps of application topics
         nightly = "stay suspect, even with `--new-series`"
     step = step.with_notes("after", f"{duration} their validation, and nightly ones {nightly}.")
+    return add_optional_recovery(step, "remove the gap", context, evidence, plan, blocked_events)
+
+
+def add_optional_recovery(
+    step: PlannedStep,
+    goal: str,
+    context: CommandContext,
+    evidence: Evidence,
+    plan: Plan,
+    blocked_events: int,
+) -> list[PlannedStep]:
+    """Add to a decision the command that recovers the directory, to reach ``goal``."""
     if blocked_events:
         return [step.with_notes("after", warn_of_blocked_events(blocked_events))]
     try:
         new_dir = context.choose_recovery_paths(evidence).new_dir
     except output_folder.NoOutputDirectory:  # an optional step says what is needed
-        return [step.with_notes("after", "A recovery removes the gap.")]
+        return [step.with_notes("after", f"To {goal}, recover the directory.")]
     step = step.with_notes(
         "lead_in",
-        "To remove the gap, stop the broker, run this command, and follow its steps instead of "
-        "these:",
+        f"To {goal}, stop the broker, run this command, and follow its steps instead of these:",
     )
 
     def add_command(commits_offsets: bool) -> PlannedStep:

@@ -8,7 +8,7 @@ no place for some of what it has read.
 Source: docs/spec/later-generations.md.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Final
 
@@ -59,9 +59,20 @@ def list_left_out(
         owner = f"the topic {topic}" if topic else "the manifest"
         items.append(f'the unknown setting "{shorten(member)}" of {owner}')
     for name, group in sorted(plan.consumers.groups.items()):
-        if "," in group.topic:
+        if is_left_out(group.topic):
             items.append(f"the group {name} with its offsets, because it reads {group.topic}")
     return [*items, LATER_RECORD_FIELDS]
+
+
+def is_left_out(subscription: str) -> bool:
+    """Does a group list several topics, which no group of a recovered directory can?"""
+    return "," in subscription
+
+
+def ask_to_set_up(left_out: Iterable[str]) -> Iterator[str]:
+    """Yield the sentence about the items of :func:`list_left_out` that can be set up again."""
+    if items := [it for it in left_out if it != LATER_RECORD_FIELDS]:
+        yield f"On upstream, first set up again what the recovery lacks: {'; '.join(items)}."
 
 
 def find_later_settings(plan: Plan, definition: TopicDefinition) -> dict[str, str | int | bool]:

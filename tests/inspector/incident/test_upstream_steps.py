@@ -5,9 +5,10 @@ import shutil
 
 import pytest
 from support.rides import follow, verdict_document
-from support.upstream_logs import HEALTHY, read_truth, unpack_log_dir
+from support.upstream_logs import HEALTHY, UPSTREAM, read_truth, unpack_log_dir
 
 import inspect_db
+from cursus.cli.backup import backup
 from inspect_db.cli.program import run
 
 UPSTREAM_CONFIG = """
@@ -100,11 +101,32 @@ def test_steps_take_lost_records_from_a_healthy_copy(name, tmp_path):
     assert_equals_ledger(logs, name, "orders", "billing")
 
 
+def test_recovery_that_costs_offsets_is_only_offered_if_upstream_starts(tmp_path):
+    document = verdict_document(unpack("damaged/journal-lost", tmp_path))
+    assert [it["command"] for it in document["way_out"] if it["command"]] == [
+        "systemctl start cursus"
+    ]
+    assert not any(it["group"] for it in document["impact"])  # upstream has changed no offset
+    (offer,) = (it["text"] for it in document["way_out"] if "inspect-db recover" in it["text"])
+    assert "cannot read past" in offer
+    assert "Upstream Cursus starts on the result, but a recovery leaves out the group both" in offer
+
+
+def test_lost_compaction_markers_are_named_as_the_likely_cause(tmp_path):
+    document = verdict_document(unpack("damaged/lost-marker", tmp_path))
+    assert '"prices" may lack only compaction markers' in document["incidents"][0]["text"]
+    assert "--new-series" not in json.dumps(document)  # upstream has no series
+
+
 def test_lost_lifecycle_marker_can_be_written_again(tmp_path):
     name = "damaged/epoch-marker-lost"
     logs = unpack(name, tmp_path)
-    copy, build, *_ = verdict_document(logs)["way_out"]
+    document = verdict_document(logs)
+    copy, build, *_ = document["way_out"]
     assert "the group both" in build["text"]  # a recovery would leave it out
+    written = read_truth("jan02-clean")["written"]
+    again = {it["topic"]: it["records"] for it in document["impact"] if it["group"] == "both"}
+    assert again == {topic: len(written[topic]) for topic in ("audit", "orders")}
     (command,) = (it for it in copy["text"].split("`") if it.startswith("echo"))
     follow({"way_out": [copy, {"command": command}]})
     assert verdict_document(logs)["verdict"] == "starts_clean"
@@ -130,7 +152,22 @@ def test_configuration_is_read_as_that_of_the_writer(tmp_path, capsys):
     assert run(["verdict", str(logs), "--config", str(config)]) == 5
     assert "log_retention_time_enabled" in capsys.readouterr().out
     assert inspect_db.build(logs, "built.db", config=config).verdict == "refuses"
+    archive = UPSTREAM / "jan02-timed" / "logs.tar.xz"
+    assert run(["fleet", "verdict", "--jobs=1", "--config", str(config), str(archive)]) == 5
+    output = read_output(capsys)
+    assert "retention_time_not_enabled" in output
+    assert "not a setting" not in output
+    config.write_text("log_dir: logs")  # this project's broker accepts that too
+    assert run(["verdict", str(archive), "--config", str(config)]) == 5
+    config.write_text(UPSTREAM_CONFIG)
     shutil.rmtree(logs)
     logs.mkdir()  # which is for this project's broker
     assert run(["verdict", str(logs), "--config", str(config)]) == 1
     assert "added_next_month is not a setting" in read_output(capsys)
+
+
+def test_backup_is_checked_with_the_verdict(tmp_path, capsys):
+    logs = unpack("jan02-minimal", tmp_path)
+    backup(["--log-dir", str(logs), "-o", "copy"], standalone_mode=False)
+    program, *words = read_output(capsys).partition("Check the backup with: ")[2].split()
+    assert (program, run(words)) == ("inspect-db", 0)

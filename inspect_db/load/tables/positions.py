@@ -29,8 +29,9 @@ def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult
     if plan.after is None:
         # This broker does not start, so apply the offsets of decided transactions here. A later
         # upstream release (``LaterResult``) can also have those of a finished commit only there.
-        is_later = isinstance(replayed, LaterResult)
-        states = {*COMMITTING_STATES, "committed"} if is_later else {"committing"}
+        states = {"committed" if isinstance(replayed, LaterResult) else "committing"}
+        if plan.release.is_judged_by_writer:  # only that broker finishes its own commits
+            states |= COMMITTING_STATES
         return with_staged_offsets(replayed, plan.journal, states)
     groups, epochs = plan.after.groups, plan.after.epochs
     deleted = {name: epochs[name] for name in replayed.groups if name not in groups}

@@ -12,6 +12,7 @@ from support.browse_help import Site
 from support.database_help import rows
 from support.upstream_logs import HEALTHY, read_truth, unpack_log_dir
 
+import inspect_db
 from inspect_db.cli.program import run
 from inspect_db.sql.catalogue import named_queries
 
@@ -105,6 +106,13 @@ def test_records_offsets_epochs_lag_and_transactions_equal_the_ledger(name, tmp_
         assert ask("select sum(lag) from consumer_lag where group_name = 'both'") == [(97,)]
         sql = "select state from group_lives where group_name = 'default-group@ledger'"
         assert ask(sql) == [("grown",), ("current",)]
+
+
+def test_this_broker_does_not_finish_upstreams_commit(tmp_path):
+    """Cases without `judged_by` expect the offset from before the transaction."""
+    logs = unpack_log_dir("jan02-kill-in-commit", tmp_path)
+    inspect_db.build(logs, tmp_path / "own.db", for_writer=False)
+    assert rows(tmp_path / "own.db", "select committed_offset from committed_offsets") == [(2,)]
 
 
 def change_last_frame(logs, old, new):

@@ -20,6 +20,7 @@ from cursus.formats import timestamps
 from cursus.replay.later_start import erases_records
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.release import WRITER, Release
+from cursus.replay.verdicts import first_cause
 from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
 from inspect_db.failure import Failure
@@ -119,7 +120,8 @@ def _build_line(
     task: Task, judgement: Judgement, built_at: str | None, exported: ExportResult | None
 ) -> StatusLine:
     """Build the line from the verdict, and list the reasons to doubt it."""
-    cause = judgement.first_cause
+    # Partial evidence leaves the verdict open, but can still show a reason to refuse.
+    cause = first_cause("refuses", judgement.findings) or judgement.first_cause
     doubts = _list_doubts(task, judgement, built_at, exported)
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
     if any(map(erases_records, judgement.findings)):

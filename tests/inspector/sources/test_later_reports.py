@@ -63,6 +63,11 @@ def test_the_committed_offsets_are_those_of_the_ledger(name, file, tmp_path):
     assert codes == {"only_reports", *problems}
 
 
+def test_the_fleet_names_the_problem_that_the_reports_show(capsys):
+    _, out, _ = run_inspector(capsys, "fleet", "verdict", UPSTREAM / "jan02-orphan/upstream")
+    assert "undeclared_persisted_topic in orders.bak" in out
+
+
 def test_a_group_on_two_topics_has_its_lag_and_a_note(tmp_path, capsys):
     log_ends = read_truth("jan02-clean")["offsets_before_stop"]
     records = sum(map(int, re.findall(r"leo=(\d+)", log_ends["orders"] + log_ends["audit"])))

@@ -24,7 +24,6 @@ from cursus.replay import release
 from cursus.replay.checks.checkpoints import HwmCheckpoint
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import is_unsynced_tail
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.manifest import ManifestReplay
 
@@ -44,7 +43,6 @@ _SEVERITIES: Final[frozendict[Effect, Severity]] = frozendict(
 )
 #: A length that points past the end of the file looks like an unfinished append to the writer.
 _OVERLONG: Final = frozenset({"corrupt_non_tail", "record_length_corrupt"})
-_TORN_JOURNAL: Final = frozenset({"journal_frame_truncated", "journal_corrupt_non_tail"})
 _ERASES: Final = "erased_by_start"
 _ERASES_ADVICE: Final = (
     "Do not start upstream's broker, because its start erases data that is still in the files. "
@@ -81,7 +79,8 @@ def erases_records(item: Finding) -> bool:
 
 def check_manifest(manifest: ManifestReplay, config: StartupConfig) -> Iterator[Finding]:
     """Yield the problems that only the writer has with a manifest."""
-    yield from manifest.writer_findings
+    for item in manifest.writer_findings:
+        yield _with_effect(item, "unknown", _UNKNOWN_ADVICE) if item.effect == "unknown" else item
     if manifest.later and manifest.later.retention_time and config.retention_time is False:
         yield finding("retention_time_not_enabled", layout.MANIFEST)
 
@@ -137,12 +136,8 @@ class WriterRules:
         return finding(release.WRITER_NOTE, "", message=text, formats=formats, later_release=True)
 
     def _translate_damage(self, item: Finding) -> Finding:
-        if erases_records(item):
-            return item
-        if item.code in _TORN_JOURNAL:
-            return self._translate_torn_journal(item)
-        if is_unsynced_tail(item):
-            return _with_effect(item, "refuses", FINDINGS["record_length_invalid"].action)
+        if item.code == "journal_corrupt_non_tail" and item.position:  # see ``scan_journal``
+            return _as_erasure(item)
         if item.code == "lifecycle_reset_pending" and item.effect == "refuses":
             return _as_erasure(item)
         if item.code == "snapshot_record_torn" and not self._evidence.in_use:
@@ -150,17 +145,10 @@ class WriterRules:
             return _with_effect(item, "data_missing", _TORN_SNAPSHOT_ADVICE)
         effect = _EFFECTS.get(item.code)
         # The effect of a finding was lowered if no broker opens its file.
-        was_lowered = item.effect == "ignores" != FINDINGS[item.code].effect
+        was_lowered = item.effect == "ignores" and FINDINGS[item.code].effect != "ignores"
         if effect is None or was_lowered:
             return item
         return _with_effect(item, effect, _CUT_ADVICE if effect == "repairs" else None)
-
-    def _translate_torn_journal(self, item: Finding) -> Finding:
-        if item.position == 0:
-            return _with_effect(item, "refuses", FINDINGS["journal_frame_checksum_mismatch"].action)
-        if item.code == "journal_corrupt_non_tail":
-            return _as_erasure(item)
-        return item
 
 
 def refer_to_inspector(log_dir: str) -> str:

@@ -36,15 +36,11 @@ from cursus.replay.checks.writer_groups import WriterReplay
 from cursus.replay.interfaces import RowBatch, SegmentRef
 from cursus.replay.release import later_format
 from cursus.replay.rows.records import ScannedRecord
-from cursus.replay.verdicts import JOURNAL_STEP
+from cursus.replay.verdicts import CONSUMERS_STEP, JOURNAL_STEP, MANIFEST_STEP, TOPICS_STEP
 from inspect_db.sources import reports
 from inspect_db.sources.later_reports import MARKER, Subscriptions, find_markers, list_limits
 from inspect_db.sources.reports import Reports
 
-#: The steps of a broker's startup to which findings belong.
-_MANIFEST_STEP: Final = 1
-_TOPIC_FILES_STEP: Final = 2
-_CONSUMER_STEP: Final = 3
 _BATCH_RECORDS: Final = 10_000
 #: The usual advice depends on a comparison of records, which reports do not have.
 _ORPHAN_ADVICE: Final = (
@@ -92,13 +88,13 @@ def replay(combined: Reports) -> Replayed:
             text = f"groups are not shown, because this release cannot read a record: {error}"
             findings.append(
                 finding(
-                    "reported_problem", layout.INTERNAL_TOPIC, message=text, step=_CONSUMER_STEP
+                    "reported_problem", layout.INTERNAL_TOPIC, message=text, step=CONSUMERS_STEP
                 )
             )
         else:
             consumers = _replay_consumers(combined, batches)
             findings += (
-                replace(item, position=None, length=None, step=item.step or _CONSUMER_STEP)
+                replace(item, position=None, length=None, step=item.step or CONSUMERS_STEP)
                 for item in consumers.findings
                 if not later_format(item)
             )
@@ -127,7 +123,7 @@ def _list_reported_findings(combined: Reports) -> Iterator[Finding]:
     if combined.has_inventory and combined.declared is None:
         if topics_with_logs:
             text = "the inventory lists topics with logs, but no manifest"
-            yield finding("reported_problem", layout.MANIFEST, message=text, step=_MANIFEST_STEP)
+            yield finding("reported_problem", layout.MANIFEST, message=text, step=MANIFEST_STEP)
     else:
         for name in sorted(topics_with_logs.difference(combined.declared or ())):
             text = f'the reports list logs in "{name}", but the manifest does not declare the topic'
@@ -142,7 +138,7 @@ def _list_reported_findings(combined: Reports) -> Iterator[Finding]:
             "reported_problem",
             item.path,
             message=item.message,
-            step=_CONSUMER_STEP if internal else _TOPIC_FILES_STEP,
+            step=CONSUMERS_STEP if internal else TOPICS_STEP,
         )
 
 

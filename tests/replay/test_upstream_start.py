@@ -84,6 +84,25 @@ def test_every_flipped_bit_of_a_length_or_magic(position, tmp_path):
         assert any(map(later_start.erases_records, result.findings)) == is_cut, bit
 
 
+@pytest.mark.parametrize(("position", "verdict"), [(0, "refuses"), (45, "starts_with_damage")])
+def test_an_overlong_journal_frame_is_cut_off_unless_it_is_the_first(position, verdict, tmp_path):
+    logs = unpack_log_dir("jan02-kill-in-commit", tmp_path)
+    with (logs / "__transaction_state.journal").open("r+b") as journal:
+        journal.seek(position)
+        journal.write((1 << 20).to_bytes(4))
+    result = check(logs)
+    assert (result.verdict, result.first_cause.code) == (verdict, "journal_corrupt_non_tail")
+
+
+def test_an_offsets_log_must_begin_at_zero(tmp_path):
+    logs = unpack_log_dir("jan02-minimal", tmp_path)
+    for path in logs.glob("__consumer_offsets/partition_0[._]*"):
+        path.unlink()
+    write_log(logs, "__consumer_offsets", [], base=7)
+    result = check(logs)
+    assert (result.verdict, result.first_cause.code) == ("refuses", "log_head_missing")
+
+
 def test_torn_commit_is_a_loss_unlike_a_torn_membership(tmp_path):
     logs = unpack_log_dir("jan02-minimal", tmp_path)
     (path,) = (

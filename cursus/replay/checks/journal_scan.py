@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import FormatError
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
@@ -132,13 +133,14 @@ def scan_journal(
     *,
     summarize_finished: bool = False,
     start: int = 0,
-    checks_torn_tail: bool = False,
+    for_writer: bool = False,
 ) -> JournalScan:
     """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception.
 
     With ``summarize_finished``, finished transactions do not keep the content of their records.
     The frames before the position ``start`` are left out. A later release cuts every apparent torn
-    tail off. With ``checks_torn_tail``, its scan also tells whether that loses complete frames.
+    tail off, except the first frame. Only a scan ``for_writer`` says so, and tells whether the cut
+    loses complete frames.
     """
     scan = JournalScan(size, summarize_finished)
     position = start
@@ -151,8 +153,11 @@ def scan_journal(
         if scan.problem is not None:
             _find_frames_after_problem(source, scan)
             is_text_mode_copy = _detect_text_mode_copy(source, scan)
-            if not is_text_mode_copy and (profile == THIS_RELEASE or checks_torn_tail):
+            if not is_text_mode_copy and (profile == THIS_RELEASE or for_writer):
                 _check_torn_tail(source, scan)
+            if for_writer and scan.problem.repair and position == 0:
+                advice = FINDINGS["journal_frame_checksum_mismatch"].action
+                scan.problem = replace(scan.problem, repair=False, action=advice)
     except _FileShrankError:
         scan.problem = JournalProblem(
             "file_changed_while_reading",

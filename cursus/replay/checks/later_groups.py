@@ -77,13 +77,11 @@ class LaterResult(ConsumerResult):
     """The result for a log with later records, or in a directory of a later release.
 
     ``doubt`` describes the first record that even the later release would reject. If it is set,
-    callers must not present the offsets in ``groups`` as exact. With ``is_for_writer``, the status,
-    the dispositions and the findings are those of the later release.
+    callers must not present the offsets in ``groups`` as exact.
     """
 
     later: tuple[LaterRow, ...]
     doubt: str | None
-    is_for_writer: bool
 
 
 class LaterReplay(ConsumerReplay):
@@ -100,8 +98,6 @@ class LaterReplay(ConsumerReplay):
     A later record switches ``uses_later_rules`` on. If another file shows a later release, the
     caller sets it before :meth:`finish`.
     """
-
-    is_for_writer = False
 
     def __init__(self, partitions: int) -> None:
         super().__init__(partitions)
@@ -271,8 +267,7 @@ class LaterReplay(ConsumerReplay):
         values: dict[str, Any] = {item.name: getattr(result, item.name) for item in fields(result)}
         values["findings"] = findings
         doubt = next(self._list_uncertainties(result.groups), None)
-        later = tuple(self._later_rows.values())
-        return LaterResult(**values, later=later, doubt=doubt, is_for_writer=self.is_for_writer)
+        return LaterResult(**values, later=tuple(self._later_rows.values()), doubt=doubt)
 
     def _mark_current(self, kind: str, groups: Mapping[str, GroupState]) -> None:
         """Mark the record of this type that has the highest revision in each group's epoch.

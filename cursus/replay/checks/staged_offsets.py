@@ -1,8 +1,8 @@
 """Add the offsets that transactions hold in the transaction journal to the consumer groups.
 
 A transaction *stages* the offsets that it will commit for a group. The replay of
-``__consumer_offsets`` does not see them while they are only in the journal. These functions return
-a copy of its result that includes them, and never lower an offset.
+``__consumer_offsets`` does not see them while they are only in the journal. A later upstream
+release can have even those of a finished commit only there.
 
 Source: docs/spec/later-generations.md, section 3.
 """
@@ -11,27 +11,13 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from cursus.replay.checks.consumer_state import ConsumerResult
-from cursus.replay.checks.later_groups import LaterResult
 from cursus.replay.checks.transactions import JournalReplay
-
-
-def apply_transactional_offsets(
-    result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
-) -> ConsumerResult:
-    """Call :func:`with_staged_offsets`, but only for the result of a later release.
-
-    Such a release also serves the offsets that transactions have committed in the journal. This
-    release writes them as ordinary snapshots, so its result already has them.
-    """
-    return (
-        with_staged_offsets(result, journal, states) if isinstance(result, LaterResult) else result
-    )
 
 
 def with_staged_offsets(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str]
 ) -> ConsumerResult:
-    """Raise the offsets of the groups to those that transactions in these states hold."""
+    """Return a copy, with each offset raised to what the transactions in these states hold."""
     groups = {
         name: replace(
             group,

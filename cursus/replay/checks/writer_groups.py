@@ -22,8 +22,6 @@ from cursus.replay.checks.later_groups import LaterReplay, LaterRow
 class WriterReplay(LaterReplay):
     """Like :class:`LaterReplay`, for a directory that a later release is known to have written."""
 
-    is_for_writer = True
-
     def __init__(self, partitions: int) -> None:
         super().__init__(partitions)
         self.uses_later_rules = True

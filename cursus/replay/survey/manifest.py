@@ -9,7 +9,6 @@ Source: docs/spec/manifest.md, sections 2.3, 3 and 4.1.
 """
 
 from dataclasses import dataclass, replace
-from typing import Final
 
 from cursus import layout
 from cursus.catalogue.findings import Finding, FormatError, finding
@@ -22,11 +21,6 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.finding_limits import describe_wrong_type, format_names
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.verdicts import MANIFEST_STEP
-
-_UNKNOWN_ADVICE: Final = (
-    "Keep the file as it is. The broker that wrote it may be later than any that this release "
-    "knows, so check the directory with the tools of that broker."
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,8 +187,7 @@ def _report_unknown_members(content: LaterManifest) -> tuple[Finding, ...]:
 def _report_unknown(code: str, text: str) -> Finding:
     """Report what an even later release may have added, so that only it knows the effect."""
     message = f"{text}, which this release does not know"
-    problem = finding(code, layout.MANIFEST, message=message, severity="warning", effect="unknown")
-    return replace(problem, step=MANIFEST_STEP, action=_UNKNOWN_ADVICE)
+    return finding(code, layout.MANIFEST, message=message, effect="unknown", step=MANIFEST_STEP)
 
 
 def _reject_manifest(

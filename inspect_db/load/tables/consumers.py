@@ -36,6 +36,7 @@ from cursus.replay.checks.consumer_state import (
 from cursus.replay.checks.group_lives import GroupLives
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.checks.writer_groups import WriterReplay
+from cursus.replay.plan import Plan
 from cursus.replay.rows.snapshot_runs import Run
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.scan.cache import ScanResults
@@ -53,22 +54,20 @@ from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.partition_offsets import NO_LOG, PartitionOffsets, ReadablePrefix
 
 
-def replay_all(
-    survey: Survey, segments: ScanResults, broker_result: ConsumerResult
-) -> ConsumerResult:
+def replay_all(survey: Survey, segments: ScanResults, plan: Plan) -> ConsumerResult:
     """Replay every record of ``__consumer_offsets`` on disk.
 
     A broker does not read records in undeclared directories, or records that follow a damaged part
-    of a file. So ``broker_result`` does not include these records, but an investigator needs them.
-    If there are no such records, the result is ``broker_result``.
+    of a file. So the ``plan`` does not include these records, but an investigator needs them.
+    If there are no such records, the result is that of the plan.
     """
+    broker_result = plan.consumers
     partitions = [item for item in survey.partitions if item.internal]
     reports = [segments.get_report(files) for item in partitions for files in item.segments]
     has_records_after_damage = any(report.scan.unreachable for report in reports)
     if all(item.is_opened_by_broker for item in partitions) and not has_records_after_damage:
         return broker_result
-    is_for_writer = isinstance(broker_result, LaterResult) and broker_result.is_for_writer
-    replay_class = WriterReplay if is_for_writer else LaterReplay
+    replay_class = WriterReplay if plan.release.is_judged_by_writer else LaterReplay
     replay = replay_class(max((item.partition for item in partitions), default=0) + 1)
     # ``uses_later_rules`` means that this broker refuses the directory because of a later format.
     replay.uses_later_rules = isinstance(broker_result, LaterResult)

@@ -32,7 +32,7 @@ from cursus.formats.metadata.manifest import Policy, TopicDefinition
 from cursus.formats.recovery.salvage_report import LastCommit, SavedGroup
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.checks.later_groups import LaterResult
-from cursus.replay.checks.staged_offsets import apply_transactional_offsets, with_staged_offsets
+from cursus.replay.checks.staged_offsets import with_staged_offsets
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import concerns_salvage
 from cursus.replay.partial import INCREMENTAL
@@ -144,8 +144,8 @@ def find_doubt_about_offsets(plan: Plan, parts: Set[str] = _OFFSETS_DEPEND_ON) -
 def list_replayed_groups(plan: Plan) -> list[SavedGroup]:
     """The groups, with the offsets that they have after a broker has finished its commits."""
     # The transaction journal can have offsets that ``__consumer_offsets`` does not have yet.
-    consumers = apply_transactional_offsets(plan.consumers, plan.journal, COMMIT_STATES)
-    result = with_staged_offsets(consumers, plan.journal, {"committing"})
+    states = COMMIT_STATES if isinstance(plan.consumers, LaterResult) else {"committing"}
+    result = with_staged_offsets(plan.consumers, plan.journal, states)
     return [
         SavedGroup(name, item.topic, item.offsets, item.partition_count)
         for name, item in sorted(result.groups.items())

@@ -2,7 +2,8 @@
 -- question: How many records does each group still have to read?
 -- occasion: offsets and groups
 -- answer: unread
--- how to read: `unread` is the number of records that the group will still receive. `unreachable`
+-- how to read: `unread` is the number of records that the group has yet to pass. That includes
+--   records of aborted and open transactions, which a consumer skips or waits for. `unreachable`
 --   is the number of records that the group will not receive because they follow an error in their
 --   file. If `place` is `beyond_end`, the committed offset is after the end of the readable log.
 --   Unless the log goes on after damage, the group will then miss all new records until the log

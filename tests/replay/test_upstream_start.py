@@ -1,5 +1,6 @@
 """The verdict for a directory of today's upstream is what its broker did on that directory."""
 
+import fcntl
 import json
 import struct
 
@@ -143,3 +144,11 @@ class TestFilesThatUpstreamNeverUpdates:
             log_start.encode(log_start.StartRecord(lifecycle_epoch=1))
         )
         assert check(logs).verdict in STARTS
+
+
+def test_running_broker_may_be_rewriting_its_journal_manifest(tmp_path):
+    logs = unpack_log_dir("jan02-minimal", tmp_path)
+    (logs / "__transaction_state.manifest").write_bytes(b"")
+    with open(logs / ".cursus.lock", "rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert {it.code for it in check(logs).findings} == {"later_formats", "storage_in_use"}

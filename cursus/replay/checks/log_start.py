@@ -30,38 +30,33 @@ from cursus.replay.survey.topics import TopicStorage
 from cursus.replay.verdicts import startup_step_of_log
 
 
-def check_log_start(evidence: Evidence, log: CheckedLog, topic: TopicStorage) -> CheckedLog:
-    """Return the log with its ``start_record`` and ``removals``, and a finding for each loss."""
+def check_log_start(
+    evidence: Evidence,
+    log: CheckedLog,
+    topic: TopicStorage,
+    later: LaterManifest | None,
+    *,
+    for_writer: bool,
+) -> CheckedLog:
+    """Return the log with its ``start_record`` and ``removals``, and a finding for each loss.
+
+    A ``later`` manifest, or a check ``for_writer``, means that a later upstream broker has run.
+    """
     record = read_start_record(evidence, log.topic, log.partition, topic.lifecycle_epoch)
     if record is None and not log.log_start:
         return log
     if not log.segments:  # other findings report this, and only the record knows the start
         return replace(log, start_record=record, removals=record.removals if record else ())
     is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
-    removals = explain_start(record, log.log_start, is_exempt=is_exempt)
-    log = replace(log, start_record=record, removals=removals)
-    return replace(log, findings=(*log.findings, *_report_losses(log)))
-
-
-def check_later_log_start(
-    evidence: Evidence, log: CheckedLog, topic: TopicStorage, manifest: LaterManifest | None
-) -> CheckedLog:
-    """Like :func:`check_log_start`, by the rules of the later release that wrote the log."""
-    record = read_start_record(evidence, log.topic, log.partition, topic.lifecycle_epoch)
-    later_topic = manifest.topics.get(log.topic) if manifest else None
-    is_exempt = never_loses_log_start(topic.definition, internal=log.internal)
+    later_topic = later.topics.get(log.topic) if later else None
     if later_topic is not None and later_topic.definition.event_sourcing:
         # Its retention removes events that a snapshot covers, if the topic has ever asked for that.
         may_reclaim = later_topic.snapshot_retention == "state"
         is_exempt = later_topic.definition.revision == 1 and not may_reclaim
-    removals = record.list_below(log.log_start) if record else ()
-    explained = removals[-1].end if removals else 0
-    if explained < log.log_start:
-        removals = (
-            *removals,
-            Removal(explained, log.log_start, "lost" if is_exempt else "unknown"),
-        )
-    log = replace(log, start_record=record, removals=removals)
+    log = replace(log, start_record=record)
+    if (later or for_writer) and not is_exempt and record and record.start < log.log_start:
+        record = record.extend([Removal(record.start, log.log_start, "unknown")])
+    log = replace(log, removals=explain_start(record, log.log_start, is_exempt=is_exempt))
     return replace(log, findings=(*log.findings, *_report_losses(log)))
 
 

@@ -198,7 +198,7 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "head-not-missed": Mutant(
         "a log that never loses its head may begin anywhere",
-        _patch(startup, "check_log_start", lambda _evidence, log, _topic: log),
+        _patch(startup, "check_log_start", lambda _evidence, log, *_, **__: log),
     ),
     "snapshots-not-compared": Mutant(
         "a snapshot may be ahead of its aggregate",

@@ -47,7 +47,7 @@ _FAILED: Final = 1
 @click.option(
     "--delete-later-release",
     is_flag=True,
-    help="Continue even if a later upstream release wrote DIR.",
+    help="Continue even if a later upstream release wrote DIR. The archive keeps its files.",
 )
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."

@@ -38,8 +38,8 @@ def add_copy(
         return steps
     if not has_step(steps, "start"):
         return steps
-    copy = PlannedStep("save", "Copy the directory.")
-    copy = copy.with_notes("after", reason, *_ask_about_truncations(plan, context))
+    copy = PlannedStep("save", "Copy the directory.").with_notes("after", reason)
+    steps = add_notes(steps, "build", "before", *_ask_about_truncations(plan, context))
     with suppress(output_folder.NoOutputDirectory):
         need = output_folder.SpaceNeeded(written=output_folder.sum_file_sizes(evidence))
         target = context.choose_new_path("copy", need)
@@ -53,7 +53,7 @@ def _ask_about_truncations(plan: Plan, context: CommandContext) -> Iterator[str]
         marker = context.quote_path(layout.topic_file(topic, layout.LIFECYCLE_EPOCH))
         epoch = plan.manifest.by_name[topic].lifecycle_epoch
         yield (
-            f'After the copy, decide whether the records of "{topic}" are newer than its last '
+            f'Decide whether the records of "{topic}" are newer than its last '
             "truncation. If so, only the marker is lost, and you keep all records and offsets "
             f"without a recovery: run `echo {epoch} > {marker}` as the broker's account, and then "
             "the verdict again. If a crash has interrupted the truncation, a start only finishes "

@@ -98,6 +98,8 @@ def _choose_headline(result: RecoveryReport) -> str:
         return "RECOVERED COMPLETELY"
     if not result.missing:
         return "RECOVERED"
+    if all(item.kind == "later_release" for item in result.missing):
+        return "RECOVERED, BUT KEEP THE OLD DIRECTORY"
     if all(item.kind == "differing" for item in result.missing):
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
     if all(item.kind == "changed" for item in result.missing):

@@ -60,7 +60,10 @@ def list_left_out(
         items.append(f'the unknown setting "{shorten(member)}" of {owner}')
     for name, group in sorted(plan.consumers.groups.items()):
         if is_left_out(group.topic):
-            items.append(f"the group {name} with its offsets, because it reads {group.topic}")
+            items.append(f'the group "{name}" with its offsets (it reads several topics)')
+    transactions = plan.journal.transactions.items() if plan.journal.later_complete else ()
+    if names := sorted(name for name, it in transactions if it.state == "open" and it.participants):
+        items.append(f"the records of transactions that are still open ({format_names(names)})")
     return [*items, LATER_RECORD_FIELDS]
 
 

@@ -109,7 +109,7 @@ def test_recovery_that_costs_offsets_is_only_offered_if_upstream_starts(tmp_path
     assert not any(it["group"] for it in document["impact"])  # upstream has changed no offset
     (offer,) = (it["text"] for it in document["way_out"] if "inspect-db recover" in it["text"])
     assert "cannot read past" in offer
-    assert "Upstream Cursus starts on the result, but a recovery leaves out the group both" in offer
+    assert "Upstream Cursus starts on the result, but a recovery leaves out the group" in offer
 
 
 def test_lost_compaction_markers_are_named_as_the_likely_cause(tmp_path):
@@ -123,11 +123,12 @@ def test_lost_lifecycle_marker_can_be_written_again(tmp_path):
     logs = unpack(name, tmp_path)
     document = verdict_document(logs)
     copy, build, *_ = document["way_out"]
-    assert "the group both" in build["text"]  # a recovery would leave it out
+    assert 'the group "both"' in build["text"]  # a recovery would leave it out
+    assert 'still open ("tx-open")' in build["text"]
     written = read_truth("jan02-clean")["written"]
     again = {it["topic"]: it["records"] for it in document["impact"] if it["group"] == "both"}
     assert again == {topic: len(written[topic]) for topic in ("audit", "orders")}
-    (command,) = (it for it in copy["text"].split("`") if it.startswith("echo"))
+    (command,) = (it for it in build["text"].split("`") if it.startswith("echo"))
     follow({"way_out": [copy, {"command": command}]})
     assert verdict_document(logs)["verdict"] == "starts_clean"
     assert_equals_ledger(logs, name, "reset", "g-reset")

@@ -229,6 +229,9 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     topic_info = log.definition or (partition and partition.aggregates)
     is_event_sourced = bool(topic_info and topic_info.event_sourcing) and not log.is_older_release
     order = directory.create_event_order(log)
+    # Events that retention has removed under a snapshot are not missing.
+    may_be_reclaimed = all(item.cause != "lost" for item in log.gap_classifier.removals)
+    reclaimed = dict(order.versions) if may_be_reclaimed else {}
 
     def visit_record(subdirectory: str, item: Record, offset: int | None) -> None:
         # A salvage puts uncommitted and possibly corrupt records into a subdirectory.
@@ -237,13 +240,15 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
                 loss.untrusted_offsets.append(offset)
             return
         if is_event_sourced and item.aggregate_version and offset is not None:
-            count, highest = loss.versions.get(item.key, (0, 0))
+            start = min(reclaimed.get(item.key, 0), item.aggregate_version - 1)
+            count, highest = loss.versions.get(item.key, (start, start))
             if item.aggregate_version > highest:
                 loss.versions[item.key] = count + 1, item.aggregate_version
             if not order.admit(item.key, item.aggregate_version):
                 loss.blocked_events.append(offset)
 
     salvaged = directory.preview(log, visit_record)
+    loss.versions = {key: (start, start) for key, start in reclaimed.items()} | loss.versions
     loss.restored_versions = order.versions
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)

@@ -143,9 +143,22 @@ def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path):
                 store.append(key, b"next", version=version + 1)
 
 
+def test_reclaimed_events_do_not_count_as_missing_after_an_accident(tmp_path, capsys):
+    logs = unpack_log_dir(RECLAIMED, tmp_path)
+    segment = max((logs / "accounts").glob("*.log"))
+    segment.write_bytes(segment.read_bytes()[:-5])
+    assert run(["verdict", str(logs), "--json"]) == 4
+    impact = json.loads(capsys.readouterr().out)["impact"]
+    missing = [it for it in impact if it["measure"] == "missing_versions"]
+    assert [(it["aggregate"], it["records"]) for it in missing] == [("acct-new", 1)]
+
+
 @pytest.mark.slow
 def test_reclaimed_aggregates_survive_a_damaged_manifest(tmp_path):
     logs = unpack_log_dir(RECLAIMED, tmp_path)
+    # This superseded snapshot is too old for the log, so a broker would refuse it.
+    old_file = logs / "accounts/partition_0/partition_0_snapshots.dat"
+    old_file.write_bytes(b"\0\6acct-1" + (20).to_bytes(8) + b"\0\0\0\6twenty")
     edit_manifest(logs, "snapshot_retention", "snapshot_retentioo")
     assert "left_out" not in recover(logs, tmp_path / "new")
     versions = dict(query(tmp_path / "new", "select key, version from aggregates"))

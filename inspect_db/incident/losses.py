@@ -262,6 +262,11 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
         bisect_right(unsent, item.last) - bisect_left(unsent, item.first)
         for item in salvaged.filled
     )
+    # Upstream's logs also have the records of aborted transactions, which nobody misses.
+    if log.plan.release.is_judged_by_writer and not (
+        salvaged.possibly_committed or salvaged.doubtful or salvaged.conflicting
+    ):
+        loss.untrusted_offsets.clear()
     loss.end = log.end
     loss.holes = [(gap.first, gap.last + 1) for gap in salvaged.lost]
     return salvaged

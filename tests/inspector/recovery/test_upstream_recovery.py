@@ -75,7 +75,7 @@ def assert_equals_ledger(new_dir, truth):
     ("name", "left_out"),
     [
         ("jan02-event-retention", "retention_hours=8760 of the topic accounts"),
-        ("jan02-clean", "the group both with its offsets, because it reads audit,orders"),
+        ("jan02-clean", 'the group "both" with its offsets'),
         *(
             pytest.param(name, "event IDs", marks=pytest.mark.full_size)
             for name in ("jan02-roll", "jan02-timed", "py033-up-to-jan02")

@@ -101,6 +101,12 @@ def test_steps_take_lost_records_from_a_healthy_copy(name, tmp_path):
     assert_equals_ledger(logs, name, "orders", "billing")
 
 
+def test_aborted_record_is_no_loss(tmp_path):
+    logs = unpack("damaged/lost-last-segment", tmp_path)
+    document = verdict_document(logs, unpack("jan02-roll", tmp_path))
+    assert [it["measure"] for it in document["impact"]] == ["recoverable"]
+
+
 def test_recovery_that_costs_offsets_is_only_offered_if_upstream_starts(tmp_path):
     document = verdict_document(unpack("damaged/journal-lost", tmp_path))
     assert [it["command"] for it in document["way_out"] if it["command"]] == [

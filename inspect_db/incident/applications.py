@@ -217,10 +217,13 @@ def _find_rollbacks(
 def _describe_lost_first_events(salvage: DirectorySalvage, losses: Losses) -> Iterator[str]:
     """Name the aggregates that a kept log serves from a version above 1."""
     names_by_topic: dict[str, list[str]] = {}
+    is_silent = False
     for (topic, _), loss in losses.items():
         if _has_aggregates(salvage, loss.key):
             for key in loss.versions:
                 if not loss.restored_versions.get(key):
+                    # Where snapshots stand for the first events, a read fails without them.
+                    is_silent |= not salvage.read_log(loss.key).begins_at_snapshots
                     names_by_topic.setdefault(topic, []).append(os.fsdecode(key))
     for topic, names in sorted(names_by_topic.items()):
         yield (
@@ -228,7 +231,7 @@ def _describe_lost_first_events(salvage: DirectorySalvage, losses: Losses) -> It
             f'{format_names(sorted(names))} of "{shorten(topic)}" are lost.'
         )
     # Upstream's later brokers answer with an error instead.
-    if names_by_topic and not salvage.plan.release.is_judged_by_writer:
+    if is_silent and not salvage.plan.release.is_judged_by_writer:
         yield (
             "The broker serves the later events without an error, so a replay gives a wrong state. "
             "Only a snapshot that includes the lost events gives the right state."

@@ -64,12 +64,15 @@ def _ask_about_truncations(plan: Plan, context: CommandContext) -> Iterator[str]
 def ask_for_snapshots(plan: Plan) -> Iterator[PlannedStep]:
     """Ask for each snapshot file that was the only trace of events which retention has removed."""
     for detail in (it.detail for it in plan.findings if it.code == START_MISSING):
-        _, path = layout.later_snapshot_paths(str(detail["topic"]), int(str(detail["partition"])))
+        key = str(detail["topic"]), int(str(detail["partition"]))
+        path = layout.aggregate_path(*key, layout.FileKind.AGGREGATE_SNAPSHOTS)
+        if plan.release.is_judged_by_writer:
+            _, path = layout.later_snapshot_paths(*key)
         step = PlannedStep("search", f"If a backup has a fuller {path}, copy it there.")
         yield step.with_notes(
             "after",
             "Keep any file that it replaces, and run the verdict again.",
-            "Without those snapshots, upstream Cursus cannot rebuild the aggregates.",
+            "Without those snapshots, no broker can rebuild the aggregates.",
         )
 
 

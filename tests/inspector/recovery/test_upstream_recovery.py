@@ -107,14 +107,20 @@ def test_fixed_partitioner_and_unknown_setting_keep_offsets_and_access_lists(tmp
 
 
 @pytest.mark.slow
-def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path):
+def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path, capsys):
     first, second = tmp_path / "first", tmp_path / "second"
     assert list(recover(unpack_log_dir(RECLAIMED, tmp_path), first)) == ["later_release"]
     assert run(["verdict", str(first)]) == 0
     assert not recover(first, second)
     (first / "SHA256SUMS+backup").unlink()  # it shows a loss only until the first start
-    (first / "accounts/partition_0/partition_0_snapshots.dat").unlink()
-    assert query(first, "select code from findings") == [("aggregate_start_missing",)]
+    snapshots = "accounts/partition_0/partition_0_snapshots.dat"
+    (first / snapshots).unlink()
+    assert run(["verdict", str(first)]) == 4
+    advice = capsys.readouterr().out
+    assert f"a fuller {snapshots}" in advice
+    assert "without an error" not in advice
+    (first / snapshots).write_bytes((second / snapshots).read_bytes())
+    assert run(["verdict", str(first)]) == 0
     # Upstream lets a key begin at its snapshot only if the first segment begins above 0.
     (segment,) = (second / "accounts").glob("*.log")
     assert segment.name == f"partition_0_segment_{1:020d}.log"

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from cursus import layout
 from cursus.catalogue.findings import finding
+from cursus.replay.release import Release
 from inspect_db.check import classification
 from inspect_db.incident import causes
 
@@ -82,7 +83,7 @@ def test_after_a_named_incident_only_the_first_cause_stays_unknown():
 
 
 def test_findings_in_another_log_do_not_count_as_more_damage_in_the_named_one():
-    current = SimpleNamespace(release=SimpleNamespace(age="current"), findings=())
+    current = SimpleNamespace(release=Release(), findings=())
     copy, other = (
         finding("record_identity_mismatch", f"{topic}/{layout.segment_log(0, 0)}")
         for topic in ("copy", "u")

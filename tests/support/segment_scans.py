@@ -127,10 +127,10 @@ class ReferenceScanDirectory(LogDirectory):
 
 
 class ReducedBatch:
-    """The rows of a batch. It keeps the frames, whose checksums a scan verifies first."""
+    """The rows of a batch. It keeps the frames and columns, which a scan verifies first."""
 
     def __init__(self, batch):
-        self._rows, self.frames = batch.to_rows(), batch.frames
+        self._rows, self.frames, self.columns = batch.to_rows(), batch.frames, batch.columns
 
     def __getattr__(self, name):
         return getattr(self._rows, name)

@@ -57,7 +57,7 @@ def nothing_is_invented(scenario, outcome):
     for entry in outcome.served:
         if entry not in ledger.records:
             there = entry.value.encode() in scenario.traces.log(f"{entry.topic}/")
-            there |= entry in scenario.older.records
+            there |= entry in scenario.older.records or entry in scenario.expired_unseen
             if not scenario.files:  # a new disk gets the backup as it is
                 there |= any(entry.value.encode() in it[0] for it in scenario.backups[0].values())
             # If a segment is lost with its marker, no file shows that it had been compacted. The
@@ -128,7 +128,7 @@ def _list_affected_records(scenario, outcome):
         if is_missing and not InAdvice.REUSED_VERSION.applies(is_reused):
             yield "missing_versions", entry.key, entry
     kept = _intact(scenario, scenario.files) | due | outcome.changed
-    for entry in (served & ledger.records.keys()) - kept:
+    for entry in (served & (ledger.records.keys() | scenario.expired_unseen)) - kept:
         yield "recoverable", None, entry
     for group, topic in GROUPS.items():
         received = set(outcome.received[group])

@@ -160,6 +160,8 @@ class FaultScenario:
     #: The records of a compacted topic that only a backup shows as lost, the removed records that
     #: an accident has put back, and the orphans that the operator wants back.
     lost_keys = revived = wanted_back = frozenset()
+    #: Records that expired after the newest backup, in a log that is lost with its start record.
+    expired_unseen = frozenset()
     #: What a broker has done on the damage before anybody looked (``restarts.py``).
     restart = None
     #: Each group with each lost record that it has passed after that restart, without reading it.

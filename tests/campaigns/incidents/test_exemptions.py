@@ -30,6 +30,7 @@ def lose(records):
         traces=Traces({}, ledger),
         files={},
         unmoved={},
+        expired_unseen=frozenset(),
         backups=[],
         restart=None,
     )

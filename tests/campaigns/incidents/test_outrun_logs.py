@@ -46,6 +46,7 @@ def operator_of(directory):
         files={},
         interruption=(None, False, 0),
         older=SimpleNamespace(records=()),
+        expired_unseen=frozenset(),
         days=Days(),
         named=(),
         full=False,

@@ -288,6 +288,9 @@ class BackupFaultScenario(FaultScenario):
         """In an aged directory, retention has removed the start of each of these logs."""
         topic = self.rng.choice(["rides", "payments", "clicks"])
         part = self.drop(f"{topic}/partition_0" + self.rng.choice(["", "", "_segment"]))
+        if not part.endswith("_segment"):
+            newest = (it for it in self.copies[-1].ledger.records if it[:2] == (topic, 0))
+            self.expired_unseen = {it for it in newest if it in self.ledger.removed}
         return InjectedFault(f"lost {part}*", ("missing",))
 
     def lose_first_segment(self):

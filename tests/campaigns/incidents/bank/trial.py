@@ -41,6 +41,7 @@ _NO_FILES = partial(
     files={},
     interruption=(None, False, 0),
     older=SimpleNamespace(records=()),
+    expired_unseen=frozenset(),
     named=(),
     full=False,
     forbidden=None,

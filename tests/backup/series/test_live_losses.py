@@ -6,7 +6,7 @@ import shutil
 import signal
 
 import pytest
-from support.broker_process import BrokerProcess
+from support.broker_process import BrokerProcess, frozen
 from support.busy_days import Application
 
 from backup.series.nights import Nights, run_printed
@@ -59,7 +59,8 @@ def refuse(nights):
 
 
 def lose_carts(nights, broker):
-    shutil.rmtree(nights.log_dir / "carts")
+    with frozen(broker.process.pid):
+        shutil.rmtree(nights.log_dir / "carts")
     refuse(nights)
     with Client(broker.address) as client:
         client.delete_topic("carts")

@@ -7,13 +7,13 @@ broker refuses to start instead, so its steps never have to protect data from a 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
+from cursus.replay.checks.aggregate_starts import START_MISSING
 from cursus.replay.interfaces import Evidence
 from cursus.replay.later_start import erases_records
 from cursus.replay.plan import Plan
@@ -22,8 +22,6 @@ from inspect_db.incident import output_folder, step_order
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.way_out import CommandContext, add_optional_recovery
 from inspect_db.salvage.metadata import later_release
-
-START_MISSING: Final = "aggregate_start_missing"
 
 
 def add_copy(

@@ -29,6 +29,7 @@ from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.formats.topic_pattern import topic_matches
 from cursus.host.user_files import read_limited
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.aggregate_starts import START_DAMAGED
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
@@ -253,6 +254,14 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
             "If you have the correct file from the same point in time, put it in its place.",
         )
     step = PlannedStep("repair", f"Solve the problem with {where}.")
+    if item.code == START_DAMAGED:
+        return step.with_notes(
+            "after",
+            item.action,
+            "If no backup has it, keep the copy, and give up the unreadable snapshots with "
+            f"`truncate -s {item.position} {context.quote_path(item.path)}`. An aggregate without "
+            "later events then begins again at version 1.",
+        )
     return step.with_notes("after", item.action)
 
 

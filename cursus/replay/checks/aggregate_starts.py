@@ -1,21 +1,34 @@
 """Find where the aggregates begin in a log whose first events retention has removed.
 
 Later upstream releases remove events that a snapshot covers, and a recovery carries that state over
-to this broker. The snapshot is then the only trace of those events.
+to this broker. The snapshot is then the only trace of those events, so nothing may discard it as a
+mere shortcut.
 
 Source: docs/spec/later-generations.md, section 9.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
 from cursus.catalogue.findings import Finding, finding
 from cursus.console.terminal import format_quantity
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata.aggregate_files import encode_snapshot_key
 from cursus.formats.metadata.index_columns import IndexColumns
+from cursus.replay.checks.aggregate_reader import CHUNK_BYTES, BufferedFile
 from cursus.replay.checks.aggregate_snapshots import SnapshotRow
 from cursus.replay.checks.segments import CheckedLog
+
+START_MISSING: Final = "aggregate_start_missing"
+START_DAMAGED: Final = "aggregate_start_damaged"
+_KEEP_ZEROED_FILE: Final = (
+    "Never empty this file, because its snapshots are the only trace of removed events. Stop the "
+    "broker, keep a copy of the file outside the log directory, and put the same file from a "
+    "backup in its place."
+)
 
 
 def find_start_versions(log: CheckedLog, snapshots: Iterable[SnapshotRow]) -> dict[bytes, int]:
@@ -48,10 +61,47 @@ def report_uncovered_start(
     if starts:
         problem = f"no snapshot covers the earlier events of {format_quantity(count, 'aggregate')}"
     yield finding(
-        "aggregate_start_missing",
+        START_MISSING,
         log.topic,
         message=f"the log of partition {log.partition} begins at offset {log.log_start}, but "
         f"{problem}",
         topic=log.topic,
         partition=log.partition,
+    )
+
+
+def protect_snapshots(
+    item: Finding,
+    file: BufferedFile,
+    rows: Sequence[SnapshotRow],
+    keys_with_events: Collection[bytes],
+    *,
+    is_start_covered: bool,
+) -> Finding:
+    """Adapt a finding about the snapshot file of a log that begins at its snapshots.
+
+    After a damaged length, the rest of a file looks like one torn snapshot, which a start removes.
+    But a broker only appends snapshots of aggregates that it knows. And a recovery writes those
+    without events first, so if a later one is missing, its events are not covered.
+    """
+    if item.code == "snapshot_zeroed":
+        return replace(item, action=_KEEP_ZEROED_FILE)
+    if item.code != "snapshot_record_torn" or item.detail.get("explained"):
+        return item
+    start = item.position or 0
+    intact = [row for row in rows if row.is_intact and not row.later_path]
+    tail = file.get(start, CHUNK_BYTES).rstrip(b"\0")  # a power cut can leave zeros
+    heads = map(encode_snapshot_key, {*keys_with_events, *(row.key for row in intact)})
+    has_known_key = any(head.startswith(tail[: len(head)]) for head in heads)
+    if has_known_key and is_start_covered:
+        return replace(item, detail={**item.detail, "is_append": True})
+    # Only a known key proves that the length of the snapshot before it is right.
+    sound_bytes = sum(row.length for row in (intact if has_known_key else intact[:-1]))
+    return finding(
+        START_DAMAGED,
+        file.path,
+        position=sound_bytes,
+        length=file.size - sound_bytes,
+        message=f"the snapshots cannot be read from byte {sound_bytes} on, and some may be the "
+        "only trace of events that upstream's retention has removed",
     )

@@ -118,6 +118,16 @@ class LaterAggregateIndex(AggregateIndex):
             findings += report_uncovered_start(log, columns, starts, removed)
 
     @override
+    def _protect(
+        self,
+        evidence: Evidence,
+        rows: list[SnapshotRow],
+        about_snapshots: list[Finding],
+        others: list[Finding],
+    ) -> list[Finding]:
+        return about_snapshots  # upstream starts on any such file, as ``later_start`` reports
+
+    @override
     def _needs_events(self, row: SnapshotRow) -> bool:
         # If all its events are before the log, the check of the log's start tells whether by right.
         return row.key in self.versions or not self._log_starts_above_zero

@@ -83,6 +83,7 @@ _TABLES_BY_CODE: Final = {
     "committed_transaction_missing_in_log": _LOG_TABLES,
     "committed_offset_behind_journal": _GROUP_TABLES,
     "journal_frame_truncated": _JOURNAL_TABLES,
+    "aggregate_start_damaged": _OF_SNAPSHOTS,
     "snapshot_file_damaged": _OF_SNAPSHOTS,
     "snapshot_record_torn": _OF_SNAPSHOTS,
     "snapshot_zeroed": _split_names("aggregate_snapshots"),

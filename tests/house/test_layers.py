@@ -128,7 +128,7 @@ def test_imports_go_down_only() -> None:
 #: The subpackages of each package from the bottom up, as in docs/design.md.
 SUBPACKAGES = {
     "cursus.formats": "json segment consumer_offsets metadata recovery",
-    "cursus.replay": "rows survey checks changes",
+    "cursus.replay": "rows survey checks changes judging",
     "cursus.evidence": "fs scan repair",
     "cursus.storage": "disk log metadata",
     "cursus.broker": "partition coordinator",
@@ -161,6 +161,7 @@ REPLAY_ORDER = (
     {"changes", "older_generations", "release", "later_start"},
     {
         "startup",
+        "judging",
         "plan",
         "partial",
         "clean_stop",

@@ -66,6 +66,7 @@ SOURCES = (
     "cursus/replay/changes/planner.py",
     "cursus/replay/checks/lost_end.py",
     "cursus/replay/startup.py",
+    "cursus/replay/judging/*.py",
     "cursus/replay/checks/vanished_commits.py",
     # The start after a power cut
     "cursus/formats/zero_tail.py",

@@ -15,10 +15,11 @@ from campaigns.contradictions import encoding
 from cursus import layout
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.segment import control_record
-from cursus.replay import openings, startup
+from cursus.replay import openings
 from cursus.replay.changes import commit, planner, storage_state
 from cursus.replay.checks import aggregates, transactions
 from cursus.replay.checks.producers import ProducerIndex
+from cursus.replay.judging import journal_step, partition_data
 from cursus.replay.openings import Opening, Write
 
 Patched = Callable[[], AbstractContextManager[Any]]
@@ -186,19 +187,19 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "events-not-foreseen": Mutant(
         "the events that a commit writes are not judged",
-        _patch(startup._StartupCheck, "_add_events_of_planned_commits", lambda *_: None),
+        _patch(journal_step.JournalStep, "_add_events_of_planned_commits", lambda *_: None),
     ),
     "journal-loss-untold": Mutant(
         "nobody compares the epochs of journal and logs",
-        _patch(startup, "report_journal_behind_logs", _yield_nothing),
+        _patch(journal_step, "report_journal_behind_logs", _yield_nothing),
     ),
     "commits-not-looked-for": Mutant(
         "nobody looks for committed transactions in logs and groups",
-        _patch(startup.CommittedTransactionCheck, "report_missing_data", _yield_nothing),
+        _patch(journal_step.CommittedTransactionCheck, "report_missing_data", _yield_nothing),
     ),
     "head-not-missed": Mutant(
         "a log that never loses its head may begin anywhere",
-        _patch(startup, "check_log_start", lambda _evidence, log, *_, **__: log),
+        _patch(partition_data, "check_log_start", lambda _evidence, log, *_, **__: log),
     ),
     "snapshots-not-compared": Mutant(
         "a snapshot may be ahead of its aggregate",

@@ -58,7 +58,9 @@ def test_each_isolation_level_gets_its_records(vector, tmp_path, monkeypatch):
     }
     # A start keeps the transactions that its journal names, so it must know of these too.
     named = {name: {epoch for other, epoch in decisions if other == name} for name, _ in decisions}
-    monkeypatch.setattr("cursus.replay.startup.list_journal_epochs", lambda _journal: named)
+    monkeypatch.setattr(
+        "cursus.replay.judging.partition_data.list_journal_epochs", lambda _journal: named
+    )
     with RunningBroker(tmp_path) as broker, broker.client() as client:
         broker.storage.decision = lambda *key: decisions.get(key)
         for isolation, wanted in (

@@ -190,6 +190,11 @@ class ExtendedColumns(RecordColumns):
     payload_digest: TextColumn
     append_time_ms: Int64s
 
+    @property
+    def has_checksum(self) -> Mask:
+        """Which records have a checksum in their own bytes? They decode only if it matches."""
+        return self.generation >= 4
+
     def record(self, row: int) -> Record:
         """Return one row as a record."""
         return next(self.rows(np.array([row], np.intp)).records())

@@ -13,8 +13,6 @@ from cursus.formats.segment.record_checksums import INTACT, States
 from cursus.formats.segment.text_column import UInt64s
 from inspect_db.load.bulk import Column, insert_lists, to_sql_unsigned
 
-#: From this format on, upstream's records have a checksum, without which they are not decoded.
-_CHECKED_GENERATION: Final = 4
 #: SQLite cannot write a time after the year 9999.
 _MAX_SECOND: Final = 253_402_300_799
 
@@ -25,7 +23,7 @@ def apply_later_formats(
     """Add the checksum states and times of those records that contain their own."""
     if not isinstance(columns, ExtendedColumns):
         return states, seconds
-    is_later = columns.generation >= _CHECKED_GENERATION
+    is_later = columns.has_checksum
     own = columns.append_time_ms.astype(np.uint64) // 1000
     own[own > _MAX_SECOND] = 0
     return np.where(is_later, np.int8(INTACT), states), np.where(is_later, own, seconds)

@@ -40,7 +40,7 @@ from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.vectorized import revisit
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
 from cursus.formats.segment import older_records
-from cursus.formats.segment.columns import record_prefix
+from cursus.formats.segment.columns import ExtendedColumns, record_prefix
 from cursus.formats.segment.later_records import (
     LAYOUTS,
     ExtendedRecord,
@@ -302,6 +302,8 @@ class Segment:
             for row, slot in slots.select_failed(states, any_length=self._is_wrong).items():
                 extents["doubtful"][row] = True
                 self.failed_slots[int(columns.position[row])] = slot
+        if isinstance(columns, ExtendedColumns):
+            extents["checked"] |= is_own_partition & columns.has_checksum
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
         extents["transactional"] = reduce(np.logical_or, present)
         extents["needs_decoding"] = (

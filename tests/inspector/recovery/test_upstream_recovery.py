@@ -93,6 +93,12 @@ def test_healthy_directory_keeps_all_but_what_is_named(name, left_out, tmp_path)
 
 
 @pytest.mark.slow
+def test_records_that_upstream_has_checksummed_keep_a_checksum(tmp_path):
+    recover(unpack_log_dir("jan02-clean", tmp_path), new := tmp_path / "new")
+    assert query(new, "select distinct checksum_state from records") == [("intact",)]
+
+
+@pytest.mark.slow
 def test_fixed_partitioner_and_unknown_setting_keep_offsets_and_access_lists(tmp_path):
     logs, truth = unpack_log_dir("jan02-acl", tmp_path), read_truth("jan02-acl")
     acl = '"partitioner": "hash_key",\n        "auth_policy": "acl",'

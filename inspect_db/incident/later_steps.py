@@ -64,9 +64,10 @@ def ask_for_snapshots(plan: Plan) -> Iterator[PlannedStep]:
     for detail in (it.detail for it in plan.findings if it.code == START_MISSING):
         key = str(detail["topic"]), int(str(detail["partition"]))
         path = layout.aggregate_path(*key, layout.FileKind.AGGREGATE_SNAPSHOTS)
+        wanted = path  # this broker removes no events, so the file of any backup is enough
         if plan.release.is_judged_by_writer:
-            _, path = layout.later_snapshot_paths(*key)
-        step = PlannedStep("search", f"If a backup has a fuller {path}, copy it there.")
+            wanted = f"a fuller {layout.later_snapshot_paths(*key)[1]}"
+        step = PlannedStep("search", f"If a backup has {wanted}, copy it there.")
         yield step.with_notes(
             "after",
             "Keep any file that it replaces, and run the verdict again.",

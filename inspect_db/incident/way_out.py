@@ -258,9 +258,9 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
         return step.with_notes(
             "after",
             item.action,
-            "If no backup has it, keep the copy, and give up the unreadable snapshots with "
+            "Only if that directory is gone too, give up all snapshots from the damage on with "
             f"`truncate -s {item.position} {context.quote_path(item.path)}`. An aggregate without "
-            "later events then begins again at version 1.",
+            "later events then begins again at version 1. Your copy keeps their bytes.",
         )
     return step.with_notes("after", item.action)
 

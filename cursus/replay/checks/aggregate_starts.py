@@ -9,6 +9,7 @@ Source: docs/spec/later-generations.md, section 9.
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Final
 
 import numpy as np
@@ -19,7 +20,7 @@ from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata.aggregate_files import encode_snapshot_key
 from cursus.formats.metadata.index_columns import IndexColumns
 from cursus.replay.checks.aggregate_reader import CHUNK_BYTES, BufferedFile
-from cursus.replay.checks.aggregate_snapshots import SnapshotRow
+from cursus.replay.checks.aggregate_snapshots import KEY_LENGTH_BYTES, SnapshotRow
 from cursus.replay.checks.segments import CheckedLog
 
 START_MISSING: Final = "aggregate_start_missing"
@@ -88,20 +89,22 @@ def protect_snapshots(
         return replace(item, action=_KEEP_ZEROED_FILE)
     if item.code != "snapshot_record_torn" or item.detail.get("explained"):
         return item
-    start = item.position or 0
-    intact = [row for row in rows if row.is_intact and not row.later_path]
-    tail = file.get(start, CHUNK_BYTES).rstrip(b"\0")  # a power cut can leave zeros
-    heads = map(encode_snapshot_key, {*keys_with_events, *(row.key for row in intact)})
-    has_known_key = any(head.startswith(tail[: len(head)]) for head in heads)
-    if has_known_key and is_start_covered:
+    rows = [row for row in rows if not row.later_path]
+    keys = {*keys_with_events, *(row.key for row in rows if row.is_intact)}
+    tail = file.get(item.position or 0, CHUNK_BYTES).rstrip(b"\0")  # a power cut can leave zeros
+    heads = [encode_snapshot_key(key) for key in keys]
+    has_known_head = any(head.startswith(tail[: len(head)]) for head in heads)
+    if has_known_head and is_start_covered:
         return replace(item, detail={**item.detail, "is_append": True})
-    # Only a known key proves that the length of the snapshot before it is right.
-    sound_bytes = sum(row.length for row in (intact if has_known_key else intact[:-1]))
+    # Only a known key in its place proves that the length of the snapshot before it is right.
+    if not (has_known_head or any(tail.startswith(key, KEY_LENGTH_BYTES) for key in keys)):
+        rows = rows[:-1]
+    sound_bytes = sum(row.length for row in takewhile(lambda row: row.is_intact, rows))
     return finding(
         START_DAMAGED,
         file.path,
         position=sound_bytes,
         length=file.size - sound_bytes,
-        message=f"the snapshots cannot be read from byte {sound_bytes} on, and some may be the "
+        message=f"the snapshots cannot be trusted from byte {sound_bytes} on, and some may be the "
         "only trace of events that upstream's retention has removed",
     )

@@ -77,6 +77,26 @@ def test_without_a_backup_the_printed_command_keeps_the_earlier_snapshots(logs, 
     assert read_versions(logs) == VERSIONS
 
 
+@pytest.mark.parametrize(("position", "bit"), [(1, 1), (21, 0), (21, 2), (19, 4)])
+def test_the_printed_command_keeps_all_before_a_damaged_later_snapshot(logs, capsys, position, bit):
+    intact = (logs / SNAPSHOTS).read_bytes()
+    later = NEXT_SNAPSHOT[:21] + b"\4full"
+    (logs / SNAPSHOTS).write_bytes(intact + flip(later, position, bit) + NEXT_SNAPSHOT)
+    capsys.readouterr()
+    run(["verdict", str(logs), "--json"])
+    assert set(re.findall(r"truncate -s (\d+)", capsys.readouterr().out)) <= {str(len(intact))}
+
+
+def test_without_a_backup_the_directory_of_upstream_has_the_snapshots(logs, tmp_path, capsys):
+    (logs / SNAPSHOTS).write_bytes(flip((logs / SNAPSHOTS).read_bytes(), 19, 4))
+    assert "recover upstream's directory again" in list_steps(logs, capsys, 5)
+    upstream = unpack_log_dir("jan02-snapshot-retention", tmp_path / "upstream")
+    run(["recover", str(upstream), "-o", str(tmp_path / "again")])
+    shutil.copy(tmp_path / "again" / SNAPSHOTS, logs / SNAPSHOTS)
+    assert run(["verdict", str(logs)]) == 0
+    assert read_versions(logs) == VERSIONS
+
+
 def test_a_start_still_removes_a_snapshot_that_a_crash_has_torn(logs):
     intact = (logs / SNAPSHOTS).read_bytes()
     tails = [NEXT_SNAPSHOT[:size] for size in range(1, len(NEXT_SNAPSHOT))]

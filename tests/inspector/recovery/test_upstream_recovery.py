@@ -123,7 +123,7 @@ def test_reclaimed_aggregates_continue_from_their_snapshots(tmp_path, capsys):
     (first / snapshots).unlink()
     assert run(["verdict", str(first)]) == 4
     advice = capsys.readouterr().out
-    assert f"a fuller {snapshots}" in advice
+    assert f"If a backup has {snapshots}" in advice
     assert "without an error" not in advice
     (first / snapshots).write_bytes((second / snapshots).read_bytes())
     assert run(["verdict", str(first)]) == 0

@@ -1,11 +1,11 @@
 """Every way of reading, on logs whose beginning retention has deleted."""
 
 import asyncio
+import shutil
 from itertools import islice
 
 import pytest
 from server.running import RunningBroker
-from support.rides import copy
 
 import cursus as official
 from cursus import client as aio
@@ -213,7 +213,10 @@ def test_cursus_restore(log, broker, cursus, tmp_path):
     )
     saved = str(tmp_path / "saved")
     run_on_broker_loop(broker, broker.storage.checkpoint())
-    assert inspect(["salvage", str(copy(tmp_path / "logs", tmp_path / "copy")), "-o", saved]) == 0
+    # A checkpoint that the broker's timer has begun can still rename its file.
+    unfinished = shutil.ignore_patterns("*.tmp")
+    copy = shutil.copytree(tmp_path / "logs", tmp_path / "copy", ignore=unfinished)
+    assert inspect(["salvage", str(copy), "-o", saved]) == 0
     with RunningBroker(tmp_path / "new") as new, sync.Client(f"127.0.0.1:{new.port}") as client:
         on_new_broker = [f"--broker=127.0.0.1:{new.port}", "--execute"]
         assert cursus("restore", saved, *on_new_broker).status == 0

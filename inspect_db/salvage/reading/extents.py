@@ -41,11 +41,13 @@ class Extent(NamedTuple):
     needs_decoding: bool
     #: Each record matches a checksum.
     checked: bool
+    #: Each record contains a right checksum, which proves its bytes, but not its place in the log.
+    has_own_checksum: bool
 
 
 # The NumPy type of each field of ``Extent``, in order. ``?`` is a boolean.
 EXTENT_DTYPE: Final = np.dtype(
-    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"??????"), strict=True))
+    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"???????"), strict=True))
 )
 Extents = NDArray[np.void]
 Mask = NDArray[np.bool_]
@@ -111,7 +113,8 @@ def list_offset_spans(extents: Extents) -> list[tuple[int, int]]:
 
 def list_unchecked_ranges(extents: Extents) -> list[tuple[int, int]]:
     """The first and last offset of each run of unchecked records, which gaps do not interrupt."""
-    borders = np.flatnonzero(np.diff(extents["checked"], prepend=True, append=True))
+    is_confirmed = extents["checked"] | extents["has_own_checksum"]
+    borders = np.flatnonzero(np.diff(is_confirmed, prepend=True, append=True))
     first, last = extents["offset"][borders[::2]], get_last_offsets(extents)[borders[1::2] - 1]
     return list(zip(first.tolist(), last.tolist(), strict=True))
 
@@ -158,7 +161,7 @@ def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
     if older_release:
         mergeable &= extents["marker_count"] == 0
     merges_with_next = position[1:] == (position + length)[:-1]
-    for name in ("segment", "estimated", "checked"):
+    for name in ("segment", "estimated", "checked", "has_own_checksum"):
         merges_with_next &= extents[name][1:] == extents[name][:-1]
     merges_with_next &= mergeable[1:] & mergeable[:-1]
     in_order = continues_previous(extents)

@@ -303,7 +303,7 @@ class Segment:
                 extents["doubtful"][row] = True
                 self.failed_slots[int(columns.position[row])] = slot
         if isinstance(columns, ExtendedColumns):
-            extents["checked"] |= is_own_partition & columns.has_checksum
+            extents["has_own_checksum"] = columns.has_checksum
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
         extents["transactional"] = reduce(np.logical_or, present)
         extents["needs_decoding"] = (

@@ -64,8 +64,6 @@ def _iter_intact(log: Log, extents: Extents) -> Iterator[tuple[ChecksumFile, Ext
     """Yield each checksum file with the extents that match it."""
     checked, unchecked = extents[extents["checked"]], extents[~extents["checked"]]
     is_own = checked["segment"] < len(log.own_segments)
-    # A later release's records check themselves, and a file beside them may be about earlier ones.
-    is_own &= log.plan.release.age != "later"
     yield from _iter_files_beside(log, checked[is_own])
     # A copy can be checked by the directory, by its backup or by the journal, so look again.
     copies = checked[~is_own]

@@ -91,6 +91,8 @@ def select_committed_events(
 class LaterAggregateIndex(AggregateIndex):
     """Compares the events of a later release with its snapshots and its index."""
 
+    _protects_snapshots = False  # upstream starts on any such file, as ``later_start`` reports
+
     @override
     def _check_index_files(
         self,
@@ -116,16 +118,6 @@ class LaterAggregateIndex(AggregateIndex):
         if may_have_reclaimed_events(log):
             starts = find_start_versions(log, snapshots)
             findings += report_uncovered_start(log, columns, starts, removed)
-
-    @override
-    def _protect(
-        self,
-        evidence: Evidence,
-        rows: list[SnapshotRow],
-        about_snapshots: list[Finding],
-        others: list[Finding],
-    ) -> list[Finding]:
-        return about_snapshots  # upstream starts on any such file, as ``later_start`` reports
 
     @override
     def _needs_events(self, row: SnapshotRow) -> bool:

@@ -38,6 +38,16 @@ Measure = Literal[
 Precision = Literal["exact", "at_least", "at_most", "unknown"]
 
 
+#: What cures a directory, and so what ``cursus repair`` does with it:
+#:
+#: * ``none``: no command is needed. A start may still finish what a crash has interrupted.
+#: * ``in_place``: put records back from copies, or note the lost start of a log.
+#: * ``rebuild``: build and install a directory with the same offsets.
+#: * ``recover``: only a clean bootstrap helps, which gives the records new offsets.
+#: * ``by_hand``: a person must first take the verdict's steps, or restore a backup.
+Remedy = Literal["none", "in_place", "rebuild", "recover", "by_hand"]
+
+
 class Incident(msgspec.Struct, frozen=True):
     """One thing that happened. ``text`` is a sentence with the evidence."""
 

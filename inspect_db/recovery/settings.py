@@ -1,0 +1,110 @@
+"""Find the topics of a recovery whose settings are lost, or may be wrong.
+
+``expected`` is the content of the file of ``--expect``, whose settings replace the saved ones.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec import structs
+
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.formats.metadata import access_risks
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery import expectations
+from cursus.formats.recovery.expectations import Expectations, ExpectedTopic
+from cursus.formats.recovery.salvage_report import Report
+from inspect_db import sources
+from inspect_db.bootstrap.definitions import derive_expectations
+from inspect_db.failure import Failure
+from inspect_db.recovery.restore_step import to_expected_topics
+
+
+class SettingsReview(NamedTuple):
+    """What the operator must know about the new topics.
+
+    ``draft`` is an ``expected.json`` that the operator can correct, and pass to another run.
+    """
+
+    guessed_topics: list[str]
+    outdated_topics: tuple[str, ...]
+    open_topics: tuple[str, ...]
+    risks: tuple[access_risks.Risk, ...]
+    draft: bytes | None
+
+
+def review_settings(
+    definitions: Sequence[TopicDefinition],
+    expected: Expectations | None,
+    salvage_report: Report,
+    *,
+    is_manifest_outdated: bool,
+) -> SettingsReview:
+    """Find those ``definitions`` of the new directory that may be wrong."""
+    expected = expected or Expectations()
+    policies = access_risks.policies_by_topic(definitions)
+    guessed = sorted(policies.keys() - _find_defined_topics(expected, salvage_report))
+    risks = salvage_report.find_access_risks(
+        policies, {access_risks.EXPECTATIONS: expected.policies}
+    )
+    outdated = policies.keys() - expected.policies if is_manifest_outdated else set()
+    doubtful = outdated | {risk.topic for risk in risks}
+    return SettingsReview(
+        guessed_topics=guessed,
+        outdated_topics=tuple(sorted(outdated.difference(guessed))),
+        open_topics=tuple(name for name in guessed if policies[name].auth_policy == "open"),
+        risks=risks,
+        draft=_draft_settings(doubtful, definitions, expected) if doubtful else None,
+    )
+
+
+def _find_defined_topics(expected: Expectations, salvage_report: Report) -> set[str]:
+    """Return the topics whose definition is in the salvage, or in the file of ``--expect``."""
+    return {it.topic for it in salvage_report.topics if it.definition} | expected.policies.keys()
+
+
+def _draft_settings(
+    topics: set[str], definitions: Sequence[TopicDefinition], expected: Expectations
+) -> bytes:
+    names = topics.difference(expected.policies)
+    drafted = to_expected_topics(item for item in definitions if item.name in names)
+    return expectations.encode(Expectations((*drafted, *expected.topics), expected.groups))
+
+
+def add_undefined_topics(
+    expected: Expectations | None, source: sources.Source, salvage_report: Report
+) -> Expectations:
+    """Return the expectations of a translation, with an entry for each topic without settings."""
+    expected = expected or Expectations()
+    defined = _find_defined_topics(expected, salvage_report)
+    undefined = {item.topic for item in salvage_report.topics} - defined
+    inferred = infer_topics(source, salvage_report, undefined)
+    return Expectations((*expected.topics, *inferred), expected.groups)
+
+
+def infer_topics(
+    source: sources.Source, salvage_report: Report, names: Collection[str]
+) -> Iterator[ExpectedTopic]:
+    """What file names and a damaged manifest still show about the topics ``names``.
+
+    A topic of which they show nothing is left out, so that it gets the broker's defaults.
+    """
+    if not names:
+        return
+    try:
+        with LogDirectory.at(source.require_files()) as evidence:
+            topics = derive_expectations(evidence, [], with_groups=False).topics
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
+    by_name = {item.topic: item for item in topics}
+    counts = {item.topic: item.partition + 1 for item in salvage_report.partitions}
+    with_snapshots = {item.topic for item in salvage_report.partitions if item.snapshots}
+    for name in sorted(names):
+        topic = by_name.get(name, ExpectedTopic(name, 1))
+        topic = structs.replace(
+            topic,
+            partitions=max(topic.partitions, counts.get(name, 1)),
+            event_sourcing=topic.event_sourcing or name in with_snapshots,
+        )
+        if topic != ExpectedTopic(name, topic.partitions):  # some setting is not the default
+            yield topic

@@ -25,6 +25,7 @@ from cursus.catalogue.findings import Finding, Lost, Step, finding
 from cursus.console.terminal import format_range
 from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.formats.segment.compaction_marker import is_valid_next_offset
+from cursus.formats.segment.loss_record import Loss, count_lost
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.changed_records import index_by_offset
 from cursus.replay.checks.older_offsets import check_older_offsets, has_older_segments
@@ -58,6 +59,8 @@ class CheckedLog:
 
     ``removals`` says why each offset below ``log_start`` is gone (``checks.log_start``). If no
     segment is left, they end at the recorded start.
+
+    ``lost_offsets`` has the ascending ranges that a rebuild has filled with loss records.
     """
 
     topic: str
@@ -76,6 +79,7 @@ class CheckedLog:
     damaged: bool
     start_record: StartRecord | None = None
     removals: tuple[Removal, ...] = ()
+    lost_offsets: tuple[Loss, ...] = ()
 
     @property
     def active(self) -> SegmentScan | None:
@@ -108,10 +112,14 @@ class CheckedLog:
         """The offsets of the changed records that have a finding of their own."""
         return frozenset(index_by_offset(self.findings))
 
+    def is_compacted(self, scan: SegmentScan) -> bool:
+        """Does this segment have a valid compaction marker that no loss records explain?"""
+        return _is_compacted(scan, self.lost_offsets)
+
     @property
     def was_compacted(self) -> bool:
-        """Does any segment have a valid compaction marker?"""
-        return any(scan.segment.gaps_allowed for scan in self.segments)
+        """May compaction have removed records from any segment?"""
+        return any(map(self.is_compacted, self.segments))
 
     @property
     def has_full_history(self) -> bool:
@@ -119,7 +127,18 @@ class CheckedLog:
         return self.log_start == 0 and not self.was_compacted
 
 
-def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
+def _is_compacted(scan: SegmentScan, lost: Sequence[Loss]) -> bool:
+    if not (scan.segment.gaps_allowed and lost):
+        return scan.segment.gaps_allowed
+    base, end = scan.segment.base, scan.expected_next
+    # Compaction too can leave only loss records in a segment, but then they have no gap.
+    holds_long_range = scan.record_count < end - base == count_lost(lost, base, end)
+    return not holds_long_range
+
+
+def check_partition(
+    surveyed: SurveyedPartition, reports: Sequence[SegmentReport], lost: tuple[Loss, ...] = ()
+) -> CheckedLog:
     """Check all segments of a partition. ``reports`` contains one report per segment, in order."""
     step = startup_step_of_log(surveyed.internal)
     findings = list(surveyed.findings)
@@ -138,12 +157,11 @@ def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport
     if has_older_segments(scans):
         findings.extend(check_older_offsets(scans, deleted))
     else:
-        findings.extend(
-            list(_check_boundaries(scans, surveyed.internal)) or _report_short_segments(scans, step)
-        )
+        boundaries = list(_check_boundaries(scans, lost, surveyed.internal))
+        findings.extend(boundaries or _report_short_segments(scans, lost, step))
     for scan in deleted:
         findings.extend(scan.findings)
-    return _combine_scans(surveyed, scans, deleted, findings)
+    return replace(_combine_scans(surveyed, scans, deleted, findings), lost_offsets=lost)
 
 
 def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iterable[Finding]:
@@ -224,7 +242,9 @@ def _file_name(scan: SegmentScan) -> str:
 # -- between segments --------------------------------------------------------------
 
 
-def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[Finding]:
+def _check_boundaries(
+    scans: Sequence[SegmentScan], lost: Sequence[Loss], internal: bool
+) -> Iterable[Finding]:
     """Check that each segment continues the previous segment. Gaps after compaction are valid.
 
     A new segment is named after the offset of the next record. So even the name of an empty segment
@@ -235,7 +255,7 @@ def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[
     follows_damage = False
     gap_allowed = False
     for scan in scans:
-        compacted = scan.segment.gaps_allowed
+        compacted = _is_compacted(scan, lost)
         if scan.end == "unreadable" or _is_misnamed(scan):
             previous_offset = None  # the next segment has nothing to be compared with
             follows_damage = gap_allowed = False
@@ -269,11 +289,13 @@ def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[
             follows_damage = scan.end == "damaged"
 
 
-def _report_short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
+def _report_short_segments(
+    scans: Sequence[SegmentScan], lost: Sequence[Loss], step: Step
+) -> Iterable[Finding]:
     """Report gaps that a broker accepts only because a neighbouring segment was compacted."""
     for scan, following in pairwise(scans):
         first, last = scan.expected_next, following.segment.base - 1
-        if scan.end == "clean" and not scan.segment.gaps_allowed and first <= last:
+        if scan.end == "clean" and not _is_compacted(scan, lost) and first <= last:
             text = (
                 "the segment has no compaction marker, "
                 f"but lacks {format_range('offset', first, last)}"

@@ -31,6 +31,7 @@ from cursus.catalogue.findings import Finding, Severity, finding
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
 from cursus.formats.record import Record
+from cursus.formats.segment.loss_record import Loss, count_lost, read_marker
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
@@ -122,6 +123,8 @@ class TransactionIndex:
         self.partition = partition
         self.data_records: dict[TransactionKey, DataRecords] = {}
         self.markers: dict[TransactionKey, Marker] = {}
+        #: The ranges of ``CheckedLog.lost_offsets``. Their loss records are not in ``markers``.
+        self.lost_offsets: tuple[Loss, ...] = ()
         #: The keys with several markers. Only other brokers use an epoch again.
         self.reused: set[TransactionKey] = set()
         # Records with a transaction field that are neither markers nor ``open`` with an ID.
@@ -163,7 +166,8 @@ class TransactionIndex:
         for row in rows:
             key = (row.transactional_id, row.epoch)
             if isinstance(row, MarkerRow):
-                self._add_marker(key, row, path, batch_number)
+                if not read_marker(row.transactional_id, row.kind, row.offset):
+                    self._add_marker(key, row, path, batch_number)
             elif isinstance(row, OpenRun):
                 self._add_open_run(key, row, path, batch_number)
             else:
@@ -225,7 +229,7 @@ class TransactionIndex:
 
     @property
     def is_empty(self) -> bool:
-        """Does the log have no record with a transaction field?"""
+        """Does the log have no record with a transaction field, apart from loss records?"""
         return not (self.has_records or self.markers or self.unindexed)
 
     def marker_offsets(self) -> UInt64s:
@@ -238,9 +242,10 @@ class TransactionIndex:
         return offsets
 
     def count_markers(self, end: int = 1 << 64) -> int:
-        """The number of :meth:`marker_offsets` below ``end``."""
+        """The number of :meth:`marker_offsets` and of lost offsets below ``end``."""
         unsettled = sum(marker.offset < end for marker in self.markers.values())
-        return unsettled + bisect_left(self.settled_offsets.data, end)
+        settled = bisect_left(self.settled_offsets.data, end)
+        return unsettled + settled + count_lost(self.lost_offsets, 0, end)
 
     def highest_epochs(self, *, committed: bool = False) -> dict[bytes, int]:
         """The highest epoch of each ID. With ``committed``, only those with a commit marker."""

@@ -256,6 +256,7 @@ class StartupCheck:
             aggregates=aggregates,
             hwm=hwm,
             markers=collected.markers,
+            loss_records=collected.loss_records,
         )
 
     # -- the verdict ---------------------------------------------------------------------

@@ -110,7 +110,8 @@ class JournalStep:
             self.findings.add(report_repeats(collected.log, repeats), JOURNAL_STEP)
         # A later release writes the first frame of its journal before any transaction.
         has_transactions = journal.transactions if self.for_writer else journal.size
-        if has_transactions or any(collected.markers for collected in live_partitions):
+        has_markers = any(it.markers.total() > it.loss_records for it in live_partitions)
+        if has_transactions or has_markers:
             logs = (collected.log for collected in live_partitions)
             self.findings.add(report_shortened_logs(logs), JOURNAL_STEP)
         self._add_events_of_planned_commits(planner)

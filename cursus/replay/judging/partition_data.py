@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from cursus.formats.segment.loss_record import Loss
 from cursus.replay import later_start, unsynced_tail
 from cursus.replay.changes.storage_state import (
     PartitionKey,
@@ -13,6 +14,7 @@ from cursus.replay.checks.aggregates import AggregateIndex
 from cursus.replay.checks.checkpoints import HwmCheckpoint, check_hwm, explain_torn_tail
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.log_start import check_log_start
+from cursus.replay.checks.lost_offsets import LossCollector
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog, check_partition
 from cursus.replay.checks.transaction_index_builder import (
@@ -41,7 +43,7 @@ class PartitionData:
     ``openable`` means that the broker tries to open the partition, and that its log has no problem
     that stops the broker. Only then is the end of the log known, so that other files can be
     compared with it. ``aggregates`` collects the events of an event-sourcing topic. ``markers``
-    counts the transaction markers in each segment.
+    counts the transaction markers in each segment, including the ``loss_records``.
     """
 
     surveyed: SurveyedPartition
@@ -52,6 +54,7 @@ class PartitionData:
     aggregates: AggregateIndex
     openable: bool
     markers: Counter[str]
+    loss_records: int
 
 
 @dataclass(slots=True)
@@ -83,6 +86,7 @@ class PartitionCollector:
             visits.append(consumers.visit)
         reports: list[SegmentReport] = []
         markers: Counter[str] = Counter()
+        losses = LossCollector()
         for _ in surveyed.segments:
             scanned = next(self.scans)
             reports.append(scanned.report)
@@ -92,6 +96,7 @@ class PartitionCollector:
                 batches = aggregates.visit_changed(self.evidence, scanned.report, batches)
             for batch in batches:
                 markers[batch.segment.path] += batch.markers
+                losses.visit(batch)
                 if surveyed.is_opened_by_broker:
                     for visit in visits:
                         visit(batch)
@@ -101,7 +106,8 @@ class PartitionCollector:
                 unsynced_tail.assume_torn(self.evidence, files, report)
                 for files, report in zip(surveyed.segments, reports, strict=True)
             ]
-        log = self._check_log(surveyed, reports)
+        transactions.lost_offsets = losses.finish()
+        log = self._check_log(surveyed, reports, transactions.lost_offsets)
         openable = (
             surveyed.is_opened_by_broker
             and bool(log.segments)
@@ -127,14 +133,15 @@ class PartitionCollector:
             aggregates=aggregates,
             openable=openable,
             markers=+markers,
+            loss_records=losses.record_count,
         )
 
     def _check_log(
-        self, surveyed: SurveyedPartition, reports: Sequence[SegmentReport]
+        self, surveyed: SurveyedPartition, reports: Sequence[SegmentReport], lost: tuple[Loss, ...]
     ) -> CheckedLog:
         """Check the segments of a partition against each other and against their topic."""
         topic = self.survey.topics.topics[surveyed.topic]
-        log = check_partition(surveyed, reports)
+        log = check_partition(surveyed, reports, lost)
         later = self.survey.manifest.later
         log = check_log_start(self.evidence, log, topic, later, for_writer=bool(self.writer))
         if self.writer:

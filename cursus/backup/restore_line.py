@@ -22,15 +22,21 @@ def extend_history(source: str, last_write: int | None, archive: str) -> bytes:
     ``last_write`` is the time from :func:`cursus.evidence.last_write.find_last_write` for it.
     """
     now = read_clock()
-    is_recovery = os.path.lexists(recovery_report.report_path(source))
+    kind = _find_kind(source)
     restore = restore_history.Restore(
         restored_at=now,
-        went_back_to=None if is_recovery else _convert_time(last_write, now),
+        went_back_to=_convert_time(last_write, now) if kind == "restore" else None,
         source=name_current_backup(source),
         archive=archive if _has_data(archive) else None,
-        kind="recovery" if is_recovery else "restore",
+        kind=kind,
     )
     return restore_history.append(read_restore_history(source), restore)
+
+
+def _find_kind(source: str) -> restore_history.Kind:
+    if not os.path.lexists(recovery_report.report_path(source)):
+        return "restore"
+    return "rebuild" if recovery_report.keeps_offsets(source) else "recovery"
 
 
 def _convert_time(last_write: int | None, now: datetime) -> datetime | None:

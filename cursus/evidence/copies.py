@@ -217,7 +217,7 @@ def find_undone(copies: Sequence[Copy], log_dir: str) -> list[Copy]:
     """Return the copies that a recorded restore or recovery of ``log_dir`` has undone.
 
     A copy from after that event has recorded it too, so no clock decides this. An earlier copy is
-    still valid only after a restore, and only if it is no newer than what was restored.
+    still valid after a rebuild, and after a restore if it is no newer than what was restored.
     """
     if not (restores := _read_restores(log_dir)):
         return []
@@ -234,8 +234,8 @@ def _read_restores(log_dir: str) -> set[Restore]:
 
 
 def _leads_to(copy: Copy, restore: Restore) -> bool:
-    if restore.kind == "recovery":
-        return False
+    if restore.kind != "restore":
+        return restore.kind == "rebuild"
     if source := parse_name(os.path.basename(restore.source)):
         return copy.time <= source.time
     if os.path.realpath(copy.path) == os.path.realpath(restore.source):

@@ -68,6 +68,13 @@ def is_outdated(new_dir: str, evidence: Evidence) -> bool:
     return False
 
 
+def keeps_offsets(new_dir: str) -> bool:
+    """Does the report say that ``new_dir`` was rebuilt with its offsets?"""
+    with suppress(*_REPORT_ERRORS):
+        return _read_report(new_dir)["keeps_offsets"] is True
+    return False
+
+
 def read_access_risks(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
     """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report.
 

@@ -59,9 +59,9 @@ lazy from cursus.client import Client, NotFound, PermissionDenied
 lazy from cursus.formats.metadata import access_risks
 lazy from cursus.formats.recovery.positions import (
     ALL_NAME,
-    COMMITTED_NAME,
     FILE_NAME,
     LastRecord,
+    Positions,
     decode,
 )
 lazy from cursus.restore.commits import commit_offsets
@@ -179,9 +179,8 @@ def reset(
     offsets. Offsets cannot be moved back. To read older records again, register a new group, and
     move that one.
 
-    After a recovery, use --from to restore the consumer offsets before you start any consumer.
-    Otherwise, the groups will reprocess records that they have already read. Offsets that
-    `inspect-db recover --commit-offsets` has committed are left as they are.
+    Use --from for the offsets that `inspect-db recover` or `cursus restore` has left to you, before
+    you start their consumers. The offsets that these commands have committed are left as they are.
 
     \b
     Examples:
@@ -207,8 +206,18 @@ def reset(
     if file is not None:
         if not os.path.exists(file) and (time := parse_time(file) or guess_time(file)):
             raise click.UsageError(f"--from needs a file. If you mean a time, write --to {time}")
-        saved_offsets, last_records = _offsets_from_file(file, group, topic, partitions)
-        recovered = _read_recovered_offsets(file, last_records)
+        content = read_file(file, decode)
+        if content.keeps_offsets:
+            print_result([], as_json)
+            print_message("No group needs to be moved, because this recovery has kept all offsets.")
+            return
+        saved_offsets = _select_offsets(file, content, group, topic, partitions)
+        last_records = content.last_records
+        recovered = {
+            (it.group, it.topic, it.partition): it.committed
+            for it in content.positions
+            if it.committed is not None
+        }
 
     async def work(client: Client) -> int:
         new_offsets: Mapping[str, _NewOffsets] = {}
@@ -366,12 +375,11 @@ def _build_row(move: _Move, group: str | None) -> dict[str, object]:
     return {**row, **location, "old": move.old, "new": move.new, "difference": move.new - move.old}
 
 
-def _offsets_from_file(
-    file: str, group: str | None, topic: str | None, partitions: Sequence[int]
-) -> tuple[Mapping[str, _NewOffsets], Sequence[LastRecord] | None]:
-    """Read the selected offsets of a ``positions.json`` by group, and its last records."""
+def _select_offsets(
+    file: str, content: Positions, group: str | None, topic: str | None, partitions: Sequence[int]
+) -> Mapping[str, _NewOffsets]:
+    """Return the selected offsets of a ``positions.json`` by group."""
     by_group: dict[str, dict[str, dict[int, int]]] = {}
-    content = read_file(file, decode)
     for name, reason in content.unknown.items():
         if group in {None, name}:
             print_message(
@@ -399,24 +407,7 @@ def _offsets_from_file(
     found = {n for topics in by_group.values() for offsets in topics.values() for n in offsets}
     if others := [n for n in partitions if n not in found]:
         raise click.ClickException(f"{file} has no offset for --partition {others[0]}")
-    return by_group, content.last_records
-
-
-def _read_recovered_offsets(
-    file: str, last_records: Sequence[LastRecord] | None
-) -> _RecoveredOffsets:
-    """Read what the recovery that wrote ``file`` has committed, from the list beside that file."""
-    path = os.path.join(os.path.dirname(os.path.realpath(file)), COMMITTED_NAME)
-    if not os.path.isfile(path):
-        return {}
-    try:
-        content = read_file(path, decode)
-    except click.ClickException as error:  # without the list, the checks are only stricter
-        print_message(f"warning: {error.message}")
-        return {}
-    if content.last_records != last_records:
-        return {}
-    return {(it.group, it.topic, it.partition): it.offset for it in content.positions}
+    return by_group
 
 
 async def _split_by_access(

@@ -47,7 +47,6 @@ lazy from cursus.console.display import safe_text
 lazy from cursus.formats.metadata import access_risks
 lazy from cursus.formats.recovery import expectations
 lazy from cursus.formats.recovery.positions import (
-    COMMITTED_NAME,
     FILE_NAME,
     UNPROVEN_NAME,
     UNPROVEN_RISK,
@@ -297,8 +296,6 @@ def _write_positions(
             )
             output.flush()
             sync_to_disk(output.fileno())
-        if offsets_file.name != COMMITTED_NAME:  # it is about the broker of an earlier recovery
-            offsets_file.with_name(COMMITTED_NAME).unlink(missing_ok=True)
         temporary.replace(offsets_file)
         with suppress(PermissionError):  # a directory can be writable without being readable
             sync_folder(offsets_file.parent)

@@ -8,12 +8,13 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec import structs
+
 from cursus.client import Client
 from cursus.client.consumer.commits import Committer
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.loop_affinity import cancel_and_wait
-from cursus.formats.recovery.positions import Position
 from cursus.restore.plan import Plan
 
 _HEARTBEAT_SECONDS: Final = 3.0
@@ -51,17 +52,18 @@ async def _do_nothing(*_arguments: object) -> None:
     """Serve the callbacks of a member that reads no partition."""
 
 
-async def commit_exact_positions(client: Client, plan: Plan) -> list[Position]:
-    """Commit and return the positions of an executed ``plan`` that need no decision.
+async def commit_exact_positions(client: Client, plan: Plan) -> None:
+    """Commit the positions of an executed ``plan`` that need no decision, and mark them in it.
 
     Where a group had read beyond the end of a log, even an exact offset may skip new records.
     """
-    positions = [
-        item for item in plan.positions or () if item.topic not in plan.topics_committed_past_end
-    ]
     batches: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
-    for item in positions:
-        batches[item.group, item.topic][item.partition] = item.offset
+    for item in plan.positions or ():
+        if item.topic not in plan.topics_committed_past_end:
+            batches[item.group, item.topic][item.partition] = item.offset
     for (group, topic), offsets in batches.items():
         await commit_offsets(client, group, topic, offsets)
-    return positions
+    plan.positions = plan.positions and [
+        structs.replace(it, committed=it.offset) if (it.group, it.topic) in batches else it
+        for it in plan.positions
+    ]

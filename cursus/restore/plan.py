@@ -109,8 +109,11 @@ class Plan:
     risks: tuple[access_risks.Risk, ...] = ()
     #: Like ``is_complete``, but consumer offsets may be missing.
     has_all_records: bool = False
-    #: The ``positions`` that ``inspect-db recover --commit-offsets`` has committed.
-    committed_positions: list[Position] = field(default_factory=list)
+
+    @property
+    def committed_positions(self) -> list[Position]:
+        """The ``positions`` that have been committed on the broker."""
+        return [item for item in self.positions or () if item.committed is not None]
 
     @property
     def last_records(self) -> list[LastRecord]:

@@ -3,7 +3,8 @@
 Both ``inspect-db verdict`` and ``inspect-db recover`` print these steps, so they agree in text and
 numbering.
 
-A *salvage* saves the readable records of the old directory, from which the new one is built.
+A *salvage* saves the readable records of the old directory. A *rebuild* keeps their offsets. A
+*translation* renumbers them, so it needs further steps for consumer offsets and backups.
 """
 
 import os
@@ -148,11 +149,9 @@ def recover_command(
     expect: str | None = None,
     same_topics: Sequence[str] = (),
     no_backups: bool = False,
-    commits_offsets: bool = False,
 ) -> str:
     """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
-    options = " --commit-offsets" if commits_offsets else ""
-    options += format_input_options(fill_from, config, expect, same_topics, no_backups=no_backups)
+    options = format_input_options(fill_from, config, expect, same_topics, no_backups=no_backups)
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
@@ -213,7 +212,7 @@ class RestorableOffsets:
     short_topics: Sequence[str] = ()
     #: The restored records that the offsets of groups are already past.
     passed_records: Sequence[PassedRange] = ()
-    #: The part of ``spared_by_exact`` that ``--commit-offsets`` commits.
+    #: The part of ``spared_by_exact`` that the recovery commits itself.
     spared_by_commits: int = 0
     exact_groups: Sequence[SavedGroup] = ()
 
@@ -223,12 +222,12 @@ class RestorableOffsets:
         return self.spared_by_exact + self.spared_by_fallback
 
     def subtract_commits(self) -> RestorableOffsets:
-        """Return the offsets that ``--commit-offsets`` leaves to the owner of the consumers."""
+        """Return the offsets that the recovery leaves to the owner of the consumers."""
         spared = self.spared_by_exact - self.spared_by_commits
         return replace(self, spared_by_exact=spared, spared_by_commits=0)
 
     def list_undecided_groups(self) -> list[str]:
-        """Return the groups with offsets that ``--commit-offsets`` does not commit."""
+        """Return the groups with offsets that the recovery does not commit."""
         earlier = self.fallback.groups if self.fallback and self.spared_by_fallback else ()
         names = {it.group for it in earlier if any(it.offsets_by_partition().values())}
         for group in self.exact_groups if self.short_topics and self.spared_by_exact else ():
@@ -260,49 +259,41 @@ def list_steps(
     later_release: bool = False,
     config: str | None = None,
 ) -> list[PlannedStep]:
-    """The steps of a recovery. The verdict and ``recover`` differ only in the step ``build``.
+    """The steps of a translation. The verdict and ``recover`` differ only in the step ``build``.
 
     ``settings`` are from the broker's configuration file ``config``. ``older_release`` and
     ``later_release`` say who wrote ``log_dir``.
     """
-    install = PlannedStep(
+    are_committed = bool(offsets.spared_by_commits)
+    warning = warn_of_passed_records(offsets.passed_records, are_committed=are_committed)
+    if are_committed:
+        remaining = offsets.subtract_commits()
+        names = format_names(remaining.list_undecided_groups())
+        action = f"Restore the consumer offsets of {names} before you start their consumers."
+        resets = [replace(it, action=action) for it in _plan_restoring(paths, settings, remaining)]
+    else:
+        resets = list(_plan_restoring(paths, settings, offsets, warning))
+    rest = list_steps_after_replace(resets, older_release=older_release)
+    if are_committed:  # the warning also concerns the groups that no step moves
+        rest = add_notes(rest, "applications", "before", warning)
+    if later_release:
+        rest = [_FOR_UPSTREAM.get(it, it) for it in rest]
+    return [STOP, *build, _plan_install(log_dir, paths, config, later_release=later_release), *rest]
+
+
+def list_rebuild_steps(log_dir: str, paths: RecoveryPaths, config: str | None) -> list[PlannedStep]:
+    """The steps that install a rebuilt directory. Groups, backups and live copies just go on."""
+    return [replace(STOP, action="Stop the broker."), _plan_install(log_dir, paths, config), START]
+
+
+def _plan_install(
+    log_dir: str, paths: RecoveryPaths, config: str | None, *, later_release: bool = False
+) -> PlannedStep:
+    return PlannedStep(
         "install",
         "Install the recovered directory, and archive the old one.",
         replace_command(log_dir, paths.new_dir, paths.archive, config, later_release=later_release),
     )
-
-    def list_rest(offset_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
-        steps = list_steps_after_replace(offset_steps, older_release=older_release)
-        return [_FOR_UPSTREAM.get(it, it) for it in steps] if later_release else steps
-
-    warning = warn_of_passed_records(offsets.passed_records)
-    rest = list_rest(_plan_restoring(paths, settings, offsets, warning))
-    if offsets.spared_by_commits:
-        remaining = offsets.subtract_commits()
-        names = format_names(remaining.list_undecided_groups())
-        action = f"Restore the consumer offsets of {names} before you start their consumers."
-        resets = (replace(it, action=action) for it in _plan_restoring(paths, settings, remaining))
-        # No offsets step may be left, and the warning also concerns groups that it does not move.
-        warning = warn_of_passed_records(offsets.passed_records, are_committed=True)
-        shorter = add_notes(list_rest(resets), "applications", "before", warning)
-        rest = _merge_procedures(rest, shorter)
-    return [STOP, *build, install, *rest]
-
-
-def _merge_procedures(
-    plain: Sequence[PlannedStep], committing: Sequence[PlannedStep]
-) -> list[PlannedStep]:
-    """Return one list with both procedures. ``committing`` has no kind that ``plain`` lacks."""
-    others = {step.kind: step for step in committing}
-    steps = []
-    for step in plain:
-        if (other := others.get(step.kind)) == step:
-            steps.append(step)
-            continue
-        steps.append(replace(step, commits_offsets=False))
-        if other:
-            steps.append(replace(other, commits_offsets=True))
-    return steps
 
 
 def _plan_restoring(

@@ -141,7 +141,6 @@ class CommandContext:
             config=self.config,
             same_topics=self.same_topics,
             no_backups=self.no_backups,
-            commits_offsets=commits_offsets,
         )
 
     def format_committing_command(self, new_dir: str, plan: Plan) -> str | None:
@@ -747,9 +746,9 @@ def _list_offset_steps(
     dated_files = []
     short_topics: Sequence[str] = ()
     warning = ""
-    committed = _read_positions(os.path.join(paths.salvage, positions.COMMITTED_NAME)) or set()
     exact = _read_positions(paths.positions)
-    moves_no_group = exact is not None and not any(item.offset for item in exact - committed)
+    committed = any(item.committed for item in exact or ())
+    moves_no_group = exact is not None and not any(item.is_pending for item in exact)
     with suppress(OSError, ValueError):
         data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
         report = salvage_report.decode(data)

@@ -34,7 +34,7 @@ def list_missing(
 
     ``topics`` were counted in the new directory.
     """
-    yield from _list_missing_records(report)
+    yield from list_missing_records(report)
     yield from _list_differing_records(report)
     if restore_plan.left_out:
         yield _describe_left_out(report, restore_plan, topics)
@@ -51,7 +51,7 @@ def list_missing(
         yield Missing("unknowable", count=None, text=text, details=report.old_format_limits)
 
 
-def _list_missing_records(report: Report) -> Iterator[Missing]:
+def list_missing_records(report: Report) -> Iterator[Missing]:
     """The records that the salvage lacks, may lack or distrusts."""
     partitions = report.partitions
     changed = [

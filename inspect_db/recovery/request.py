@@ -48,7 +48,10 @@ class RecoveryRequest:
     expected: Expectations | None = None
     #: The topics that nobody has deleted since the backups, according to the operator.
     same_topics: Sequence[str] = ()
-    commits_offsets: bool = False
+    #: Commit the exact consumer offsets of a translation. A rebuild always keeps them.
+    commits_offsets: bool = True
+    #: The caller installs the new directory at once, so it needs no checksum list.
+    is_installed_at_once: bool = False
     #: The user has turned off the configured backups, so a printed command must do that too.
     no_backups: bool = False
 

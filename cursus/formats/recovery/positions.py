@@ -24,8 +24,9 @@ that commit is lost, an earlier one may survive, for example in a backup. It goe
 file of the same format, such as ``positions-2026-09-15.json``. A group that starts there reads
 some records twice, but skips none.
 
-``inspect-db recover --commit-offsets`` lists the positions that it has committed itself in
-``committed-positions.json``, again in this format. That option does not change the other files.
+Both commands commit the exact positions themselves by default. Such a position also has the field
+``committed``. The file of a recovery that has kept all offsets has no positions, and says so with
+``keeps_offsets``.
 """
 
 import json
@@ -41,8 +42,8 @@ from cursus.formats.json import user_json
 FILE_NAME: Final = "positions.json"
 #: The file with both the exact and the dated positions, if there are both.
 ALL_NAME: Final = "positions-all.json"
-#: The file with the positions that a recovery has already committed.
-COMMITTED_NAME: Final = "committed-positions.json"
+#: The content of the file after a recovery that has kept all offsets.
+NOTHING_TO_RESTORE: Final = b'{"version": 1, "positions": [], "keeps_offsets": true}\n'
 #: The file with commits that may be from before a truncation or deletion of their topic, and the
 #: warning that must go with it.
 UNPROVEN_NAME: Final = "unproven-positions.json"
@@ -58,7 +59,7 @@ _TRAILING_COMMA: Final = re.compile(rb",(?=[ \t]*+[\r\n]\s*+[]}])")
 _Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The next offset that a group reads from one partition."""
 
     group: str
@@ -66,6 +67,13 @@ class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     partition: _Number
     offset: _Number
     old_offset: int | None = None
+    #: What the command that wrote the file has committed. An operator may have edited ``offset``.
+    committed: _Number | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        """Would committing this position still move its group?"""
+        return self.offset > (self.committed or 0)
 
 
 class LastRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -84,6 +92,7 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     positions: tuple[Position, ...]
     unknown: dict[str, str] = {}
     last_records: tuple[LastRecord, ...] | None = None
+    keeps_offsets: bool = False
 
 
 def format_dated_file_name(date: str) -> str:

@@ -159,7 +159,7 @@ def warn_of_passed_records(passed: Sequence[PassedRange], *, are_committed: bool
         return ""
     first, file = "", "the file"
     if are_committed:
-        first = "recover without --commit-offsets before you install anything, and "
+        first = "recover with --no-commit-offsets before you install anything, and "
         file = positions.FILE_NAME
     get_group = attrgetter("group")
     places = {

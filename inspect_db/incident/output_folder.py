@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from cursus.console.terminal import format_size
-from cursus.evidence.copies import list_copies
-from cursus.evidence.fs.identity import is_inside
-from cursus.host import access, mounts
+from cursus.evidence.output_places import sum_file_sizes as sum_file_sizes
+from cursus.evidence.output_places import why_unsuitable as why_unsuitable
+from cursus.host import mounts
 from cursus.host.room import DiskSpace
-from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.bootstrap import cutover
 
@@ -38,12 +37,6 @@ class SpaceNeeded:
 
 class NoOutputDirectory(Exception):
     """No candidate is suitable. The message tells the user what kind of directory is needed."""
-
-
-def sum_file_sizes(evidence: Evidence, topic: str | None = None) -> int:
-    """Return the size of a directory or of one topic, without the sparse offset indexes."""
-    files = (it for it in evidence.entries if it.type == "file" and topic in {None, it.topic})
-    return sum(it.size for it in files if it.kind is not FileKind.SEGMENT_INDEX)
 
 
 def estimate_recovery(evidence: Evidence) -> SpaceNeeded:
@@ -108,19 +101,6 @@ def choose_directory(
         f"In a container, that is a second volume. "
         f"There is no place for new files now: {', and '.join(reasons)}."
     )
-
-
-def why_unsuitable(folder: str, log_dir: str, backups: Sequence[str] = ()) -> str | None:
-    """Say why ``folder`` cannot take files, whatever their size. The text follows its name."""
-    if is_inside(folder, log_dir):
-        return "is in the log directory"
-    if any(is_inside(folder, it.path) for path in backups for it in list_copies(path)):
-        return "is in a backup"
-    if not access.can_write_in(folder):
-        return "is not writable"
-    # Storage that vanishes sooner than the log directory, such as a tmpfs, is unsuitable.
-    where = mounts.find_shorter_lived_storage(folder, log_dir)
-    return where and f"is {where}"
 
 
 def can_rename(log_dir: str, folder: str) -> bool:

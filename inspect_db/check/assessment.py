@@ -115,13 +115,6 @@ class Offer(msgspec.Struct, frozen=True):
     topic: str | None = None
     group: str | None = None
     records: int | None = None
-    #: ``command`` with ``--commit-offsets``, if it is a recovery that has offsets to commit.
-    command_with_offsets: str | None = None
-
-    @property
-    def shown_command(self) -> str | None:
-        """The command for people. ``command`` commits no offsets, so a script can ask first."""
-        return self.command_with_offsets or self.command
 
 
 class Assessment(msgspec.Struct, frozen=True):
@@ -132,10 +125,3 @@ class Assessment(msgspec.Struct, frozen=True):
     way_out: tuple[Step, ...] = ()
     #: As they are after the recovery steps.
     incomplete_transactions: tuple[IncompleteTransaction, ...] = ()
-    #: The steps with ``recover --commit-offsets``. Empty if that option would change nothing.
-    way_out_with_offsets: tuple[Step, ...] = ()
-
-    @property
-    def recovery_steps(self) -> tuple[Step, ...]:
-        """The steps for people. In ``way_out``, a script can wait at the ``owner`` step."""
-        return self.way_out_with_offsets or self.way_out

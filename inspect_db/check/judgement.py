@@ -37,7 +37,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause, verdict_of, with_possible_loss
 from inspect_db import sources
-from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
+from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Remedy, Step
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.failure import Failure
 from inspect_db.values import from_name, from_number_or_none
@@ -77,6 +77,8 @@ class Judgement:
     holds_nothing: bool
     built_at: str | None = None
     assessment: Assessment | None = None
+    #: What cures the directory. It depends on the copies, so no database stores it.
+    remedy: Remedy | None = None
     #: Optional steps: commands that may help, and that only a person can decide to run.
     offers: tuple[Offer, ...] = ()
     #: A backup has something that the directory lacks, and no deliberate removal explains it.
@@ -281,13 +283,9 @@ def read_assessment(connection: SqlConnection, *, transactions: bool = False) ->
 
     # The table ``way_out`` has the steps for the operator, whereas ``recovery_steps`` has the
     # phases of a broker's startup.
-    def read_steps(table: str) -> tuple[Step, ...]:
-        sql = f"select text, command, owner, without_it from {table} order by step"
-        return tuple(
-            Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
-            for text, command, restores_offsets, if_skipped in connection.execute(sql)
-        )
-
+    steps = connection.execute(
+        "select text, command, owner, without_it from way_out order by step"
+    ).fetchall()
     return Assessment(
         tuple(
             Incident(kind, from_name(text), decode_optional(path), position)
@@ -305,9 +303,11 @@ def read_assessment(connection: SqlConnection, *, transactions: bool = False) ->
             )
             for topic, partition, group, aggregate, measure, records, precision in impact
         ),
-        read_steps("way_out"),
+        tuple(
+            Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
+            for text, command, restores_offsets, if_skipped in steps
+        ),
         read_incomplete_transactions(connection) if transactions else NOT_EXAMINED,
-        read_steps("way_out_with_offsets"),
     )
 
 

@@ -6,9 +6,6 @@ words each one, once, in the order in which a person follows it::
     START_APPLICATIONS.with_notes("before", "Rebuild projections.")
     -> Step("Rebuild projections. Then start the applications.")
 
-A recovery has two procedures: with ``inspect-db recover --commit-offsets`` and without it. One list
-of planned steps has both, and :func:`to_rows` selects one.
-
 JSON, databases and reports store only these rows. Every output shows a row as it is, whichever
 release has stored it, and :func:`lay_out` only breaks it into lines.
 """
@@ -28,7 +25,7 @@ StepKind = Literal[
     "save",  # records, to a directory outside the log directory
     "rename",  # files, back to their original names
     "repair",  # files, settings or groups
-    "build",  # a recovered directory
+    "build",  # a new directory, which ``cursus repair`` also installs
     "install",  # another directory in place of the old one
     "decide",
     "start",  # the broker
@@ -44,10 +41,6 @@ Role = Literal[
     "connection",  # options that the command needs to reach the broker
     "lead_in",  # introduces the command, and ends with a colon
 ]
-#: What the owner of the consumers gives up. It goes with every command that has the option.
-COMMITTING_IS_FINAL: Final = (
-    "With --commit-offsets, groups continue where they stopped, and cannot go back to read again."
-)
 _SENTENCE_BREAK: Final = re.compile(r"(?<=\S\.) (?=\S)")
 #: Backticks mark a command in all our messages. One that ends a text gets a line of its own.
 _CLOSING_COMMAND: Final = re.compile(r"(.*:) `([^`]+)`", re.DOTALL)
@@ -73,8 +66,6 @@ class PlannedStep:
     #: A person must choose or adapt the command. Scripts run the ``command`` of every row, so this
     #: one is stored in the text.
     is_manual: bool = False
-    #: The step is only in the procedure with ``--commit-offsets``, or only in the one without it.
-    commits_offsets: bool | None = None
 
     def with_notes(self, role: Role, *texts: str) -> PlannedStep:
         """Return this step with further notes. Empty texts are left out."""
@@ -85,13 +76,6 @@ class PlannedStep:
         if self.command is None:
             return self
         return replace(self, is_manual=True).with_notes("lead_in", "For example:")
-
-
-def add_cost_of_committing(sentence: str, commits_offsets: bool) -> str:
-    """Add :data:`COMMITTING_IS_FINAL` to a sentence about a recovery, without a further line."""
-    if not commits_offsets:
-        return sentence
-    return f"{sentence.removesuffix('.')}; {_lower_initial(COMMITTING_IS_FINAL)}"
 
 
 def _lower_initial(sentence: str) -> str:
@@ -115,8 +99,8 @@ def add_notes(
     return [step.with_notes(role, *texts) if step.kind == kind else step for step in steps]
 
 
-def to_rows(steps: Iterable[PlannedStep], *, commits_offsets: bool = False) -> tuple[Step, ...]:
-    """Return the steps of one procedure, as they are stored and shown."""
+def to_rows(steps: Iterable[PlannedStep]) -> tuple[Step, ...]:
+    """Return the steps as they are stored and shown."""
     return tuple(
         Step(
             compose_text(step),
@@ -125,7 +109,6 @@ def to_rows(steps: Iterable[PlannedStep], *, commits_offsets: bool = False) -> t
             if_skipped=step.if_skipped,
         )
         for step in steps
-        if step.commits_offsets in {None, commits_offsets}
     )
 
 

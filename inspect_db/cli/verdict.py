@@ -103,7 +103,7 @@ def command(
     if as_json:
         write_json(verdict.verdict_json(result))
     else:
-        if is_case and result.assessment and result.assessment.recovery_steps:
+        if is_case and result.assessment and result.assessment.way_out:
             print_lines(["Do not follow the steps below.", NOT_THE_ORIGINAL, ""])
         for line in verdict.format_page(result, everything=everything):
             # A command is never wrapped, so that it can be copied.

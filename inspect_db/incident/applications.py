@@ -31,8 +31,8 @@ REUSED_VERSIONS: Final = (
     "New events reuse those versions, so rebuild projections that store versions."
 )
 KEEP_LATER_EVENTS: Final = (
-    "The recovered directory ends each aggregate at its first gap. To keep later events, follow "
-    '"Keep the events after a lost one" in docs/salvage.md instead of installing that directory.'
+    "Each aggregate then ends at its first gap. To keep later events, first read "
+    '"Keep the events after a lost one" in docs/salvage.md.'
 )
 _BACKUPS_FAIL: Final = (
     "Until the journal drops the lost commits or you recover the directory, new backups fail their "
@@ -72,8 +72,12 @@ def list_notes(
     may_lack_others: bool,
 ) -> Iterator[str]:
     """Yield the verdict's sentences. ``may_lack_others``: any log may have lost its end."""
-    reuses_offsets = may_lack_others or any(_has_lost_end(salvage, it) for it in losses.values())
-    if reuses_offsets or (rebuilds and _is_renumbered(salvage, losses)):
+    if rebuilds and salvage.keeps_offsets:
+        changes_offsets = _has_reused_offsets(salvage)
+    else:
+        reuses_ends = may_lack_others or any(_has_lost_end(salvage, it) for it in losses.values())
+        changes_offsets = reuses_ends or (rebuilds and _is_renumbered(salvage, losses))
+    if changes_offsets:
         yield REBUILD_PROJECTIONS
     yield from _describe_aggregates(salvage, losses, lost_versions, rebuilds=rebuilds)
     if not rebuilds:
@@ -92,7 +96,10 @@ def list_notes_from_report(
     salvage: DirectorySalvage, report: Report, salvage_dir: str
 ) -> Iterator[str]:
     """Yield the sentences for a recovery. Only damaged logs with such state are read again."""
-    if report.losses or any(it.gaps or it.markers or it.undecided for it in report.partitions):
+    has_unsent = report.losses or any(
+        it.gaps or it.markers or it.undecided for it in report.partitions
+    )
+    if _has_reused_offsets(salvage) if salvage.keeps_offsets else has_unsent:
         yield REBUILD_PROJECTIONS
     losses = {
         key: count_loss(salvage, key, commits={}, stale=key[0] in salvage.staleness.topics)
@@ -110,16 +117,23 @@ def _describe_reused_offsets(
     salvage: DirectorySalvage, keys: Iterable[PartitionKey]
 ) -> Iterator[str]:
     """Name the groups that are past a place where new records have replaced lost ones."""
+    offset = "offset" if salvage.keeps_offsets else "old offset"
     for key in keys:
         if (start := salvage.commit_history.find_reused_offset(key)) is None:
             continue
         groups = salvage.consumers.positions.groups
         if names := [it.group for it in groups if it.offsets_by_partition().get(key, 0) > start]:
             yield (
-                f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from old "
-                f"offset {start} on. If {format_names(names)} had already read the lost records, "
+                f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from "
+                f"{offset} {start} on. If {format_names(names)} had already read the lost records, "
                 "it has skipped as many new ones, and must not process the lost ones again."
             )
+
+
+def _has_reused_offsets(salvage: DirectorySalvage) -> bool:
+    """Has a broker already given the offsets of lost records to new ones?"""
+    limits = salvage.consumers.positions.limits.values()
+    return bool(salvage.staleness.skips) or any(it.proven for it in limits)
 
 
 def _has_lost_end(salvage: DirectorySalvage, loss: Loss) -> bool:
@@ -198,7 +212,7 @@ def _describe_overtaken_aggregates(losses: Losses) -> Iterator[str]:
     for topic, names in sorted(names_by_topic.items()):
         yield (
             f'New events of {format_names(sorted(names))} in "{shorten(topic)}" have taken the '
-            "versions of lost events, so a recovery cannot put those back. The state of these "
+            "versions of lost events, so those cannot be put back. The state of these "
             "aggregates lacks the lost events until the application appends them again."
         )
 

@@ -20,7 +20,6 @@ from cursus.console.terminal import format_quantity
 from cursus.replay.losses import may_hide_loss, select_faults
 from inspect_db.check.assessment import Assessment, Offer
 from inspect_db.check.judgement import Judgement
-from inspect_db.check.steps import lay_out
 from inspect_db.incident import applications, text
 
 #: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
@@ -44,17 +43,12 @@ def arrange(
     judgement: Judgement, assessment: Assessment, offers: Sequence[Offer], *, everything: bool
 ) -> Page:
     """Return what is printed of a verdict, whose optional steps are ``offers``."""
-    # The step that asks for the decision on a gap already shows that command.
-    shown_commands = {lay_out(step).command for step in assessment.recovery_steps} - {None}
-    offers = [
-        it for it in offers if it.kind != "kept_gap" or it.shown_command not in shown_commands
-    ]
-    # So do the steps that offer a choice about changed records.
+    # The steps that offer a choice about changed records already show these commands.
     offers = [
         it
         for it in offers
         if it.kind not in {"keep_record", "trust_checksums"}
-        or not any(f"`{it.shown_command}`" in step.text for step in assessment.recovery_steps)
+        or not any(f"`{it.command}`" in step.text for step in assessment.way_out)
     ]
     notes = list(_point_to_placeholders(assessment))
     expects_loss = any(row.is_loss for row in assessment.impact)
@@ -69,8 +63,6 @@ def arrange(
     page = Page(assessment, offers, judgement.findings, notes, {})
     if everything:
         return page
-    # Beside a repair, the recovery costs more and brings back nothing more.
-    page = page._replace(offers=[it for it in offers if it.kind != text.RECOVERY_INSTEAD])
     page = _fold_similar_offers(page)
     if text.has_full_procedure(assessment):
         page = _drop_explained_findings(_drop_signs_of_crash(page))

@@ -21,7 +21,8 @@ from cursus.catalogue.findings import Finding
 from cursus.formats.recovery.salvage_report import ChangedRecord
 from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import has_bad_blocks, is_marked_tail, is_unsynced_tail
+from cursus.replay.losses import has_bad_blocks, is_marked_tail, is_unsynced_tail, select_damage
+from cursus.replay.offset_gaps import is_before_start
 from cursus.replay.suspects import (
     StoragePart,
     collect_names,
@@ -80,6 +81,23 @@ class Damage:
     def count_blocked_events(self) -> int:
         """Count the intact events that a recovery leaves out, because an earlier one is lost."""
         return sum(len(loss.blocked_events) for loss in self.losses.values())
+
+    def has_lost_only_start(self, topic: str) -> bool:
+        """Would accepting the loss at the start of its logs end all alarms about this topic?"""
+        definition = self.salvage.settings_of_topics.get(topic)
+        if definition is None or definition.event_sourcing:
+            return False
+        faults = select_damage(self._faults_by_suspect.get(topic, ()))
+        codes = {it.code for it in faults if not is_before_start(it, self.plan)}
+        return codes == {"log_head_missing"}
+
+    @cached_property
+    def _faults_by_suspect(self) -> dict[str, list[Finding]]:
+        faults: dict[str, list[Finding]] = {}
+        for item in self.faults:
+            for name in self.name_suspects([item]):
+                faults.setdefault(name, []).append(item)
+        return faults
 
     def list_groups_ahead(self) -> list[str]:
         """Return the groups that would skip new records, because no gap covers their offsets."""

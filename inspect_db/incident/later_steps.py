@@ -1,10 +1,12 @@
 """Write the steps that only the operator of a later upstream broker needs.
 
 That broker takes some damage for unfinished work, and erases what follows from it. This project's
-broker refuses to start instead, so its steps never have to protect data from a start.
+broker refuses to start instead, so its steps never have to protect data from a start. And a
+recovery gives upstream's records new offsets, so its operator keeps a directory where that works.
 """
 
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -12,15 +14,20 @@ from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import join_first
-from cursus.console.shell import quote
+from cursus.console.shell import quote, quote_operands, quote_option
+from cursus.console.terminal import format_quantity
+from cursus.formats.recovery import incomplete_transactions, positions
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.aggregate_starts import START_MISSING
+from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.later_start import erases_records
 from cursus.replay.plan import Plan
+from inspect_db.bootstrap import cutover
 from inspect_db.check.steps import PlannedStep, add_notes, compose_text, has_step, split_sentences
 from inspect_db.incident import output_folder, step_order
 from inspect_db.incident.damage import Damage
-from inspect_db.incident.way_out import CommandContext, add_optional_recovery
+from inspect_db.incident.way_out import ACCEPT_INCOMPLETE, CommandContext
 from inspect_db.salvage.metadata import later_release
 
 
@@ -75,17 +82,108 @@ def ask_for_snapshots(plan: Plan) -> Iterator[PlannedStep]:
         )
 
 
-def offer_recovery(context: CommandContext, damage: Damage, fault: Finding) -> PlannedStep:
+def build_decision(context: CommandContext, damage: Damage, fault: Finding) -> PlannedStep:
     """Offer the recovery that cures ``fault``, but costs offsets or events that a start keeps."""
     consequence, *_ = split_sentences(FINDINGS[fault.code].action)
     step = PlannedStep("decide", f"Decide whether to keep the damage in {fault.path}.")
     step = step.with_notes("after", consequence, "After a recovery, groups may reprocess records.")
-    blocked_events = damage.count_blocked_events()
-    # The variant with `--commit-offsets` would promise that groups continue where they stopped.
-    plain, *_ = add_optional_recovery(
-        step, "remove the damage", context, damage.salvage.evidence, damage.plan, blocked_events
+    if events := damage.count_blocked_events():
+        return step.with_notes(
+            "after",
+            f"A recovery would leave out {format_quantity(events, 'intact event')} after the lost "
+            'ones, unless you follow "Keep the events after a lost one" in docs/salvage.md.',
+        )
+    try:
+        new_dir = context.choose_recovery_paths(damage.salvage.evidence).new_dir
+    except output_folder.NoOutputDirectory:
+        return step.with_notes("after", "To remove the damage, recover the directory.")
+    step = replace(step, command=context.format_recover_command(new_dir), is_manual=True)
+    return step.with_notes(
+        "after", "A recovery renumbers the records, and does not bring the lost ones back."
+    ).with_notes(
+        "lead_in",
+        "To remove the damage, stop the broker, run this command, and follow its steps instead of "
+        "these:",
     )
-    return replace(plain, commits_offsets=None)
+
+
+def build_save_transactions_step(
+    context: CommandContext, output: str, topic: str | None, copies: int, *, are_named: bool
+) -> PlannedStep:
+    """Return the step that salvages one topic or all to ``output``, before a broker starts.
+
+    The journal has ``copies`` of lost records. ``are_named`` means that the salvage names
+    incomplete transactions, and so writes a file with their records.
+    """
+    writes_file = f"writes {os.path.join(output, incomplete_transactions.FILE_NAME)}"
+    if copies:
+        action = (
+            f"Save the transaction journal's copies of {format_quantity(copies, 'lost record')}."
+        )
+        note = (
+            "A running broker soon removes them. Their place in the log is unknown, so the command "
+            f"puts them into its directory doubtful/,{f' and {writes_file}' if are_named else ''}"
+        )
+    else:
+        action = "Save the records of the incomplete transactions."
+        note = f"The command {writes_file}"
+    only_topic = f" {quote_option('--topic', topic)}" if topic else ""
+    # With other backups or settings, the salvage would name other transactions than the verdict.
+    options = context.format_input_options()
+    return PlannedStep(
+        "save",
+        action,
+        f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)}{options} "
+        + ACCEPT_INCOMPLETE,
+    ).with_notes("after", f"{note} for the application's team.")
+
+
+def build_new_group_step(groups: Sequence[str]) -> PlannedStep:
+    """Return the step for groups whose offset is beyond the log end. No command can lower it."""
+    return PlannedStep(
+        "repair", f"Give the consumers of {format_names(groups)} a new group."
+    ).with_notes(
+        "after",
+        "Otherwise they skip new records, "
+        "because their committed offsets are beyond the end of a log. You can also use "
+        "`inspect-db recover` instead of these steps, but then groups without verified offsets "
+        "read from the beginning.",
+    )
+
+
+def build_offset_reset_step(
+    context: CommandContext,
+    moves: Mapping[str, Mapping[PartitionKey, int]],
+    unregistered: Mapping[str, str],
+    short_topics: Sequence[str],
+    spared_records: int,
+) -> PlannedStep:
+    """Return the step that commits the offsets in ``moves``.
+
+    The groups in ``unregistered`` are first registered with their topics. ``short_topics`` have a
+    log that ends before the verified offset of a group. ``spared_records`` is the most records that
+    groups would reprocess without this step.
+    """
+    broker = context.broker_option
+    commands = []
+    for group, offsets in moves.items():
+        if topic := unregistered.get(group):
+            commands.append(f"cursus group register{broker} {quote_operands(group, topic)}")
+        commands += [
+            f"cursus offset reset{broker} --topic={quote(topic)} --partition {partition} "
+            f"--to {offset} --execute {quote_operands(group)}"
+            for (topic, partition), offset in sorted(offsets.items())
+        ]
+    warnings = [
+        f"The command moves {format_names(moves)} "
+        "forward to the offsets that the files or a backup confirm."
+    ]
+    if short_topics:
+        remedy = "leave out the topic's resets, and accept that consumers reprocess records"
+        warnings.append(f"{positions.format_new_records_warning(short_topics, remedy)}.")
+    return cutover.plan_offsets_step(
+        commands, context.settings, cutover.describe_skipping(spared_records), warnings
+    )
 
 
 def warn_of_left_out(steps: Sequence[PlannedStep], plan: Plan) -> list[PlannedStep]:

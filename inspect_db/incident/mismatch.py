@@ -14,8 +14,8 @@ from cursus.replay.unmatched_segments import UnmatchedSegment
 from inspect_db.bootstrap.cutover import STOP
 from inspect_db.check.assessment import Incident, Offer
 from inspect_db.check.renames import Rename
-from inspect_db.check.steps import COMMITTING_IS_FINAL, PlannedStep, add_notes, find_step, has_step
-from inspect_db.incident import output_folder, step_order, way_out
+from inspect_db.check.steps import PlannedStep, add_notes, find_step, has_step
+from inspect_db.incident import file_steps, output_folder, step_order, way_out
 from inspect_db.incident.changed_records import KEEPING_IS_FINAL, list_costs_of_omitting
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.way_out import CommandContext
@@ -72,7 +72,7 @@ def build_choice(
     if context.is_read_only:
         return [_SEARCH, way_out.WORK_ON_COPY], ()
     if renames:  # `keep-record` goes by the names on disk
-        return [STOP, way_out.build_rename_step(context, renames), way_out.RERUN_VERDICT], ()
+        return [STOP, file_steps.build_rename_step(context, renames), way_out.RERUN_VERDICT], ()
     mismatch = damage.salvage.mismatch
     keep = _format_keep_command(mismatch, context)
     try:
@@ -80,7 +80,6 @@ def build_choice(
     except output_folder.NoOutputDirectory:
         new_dir = None
     recover = context.format_recover_command(new_dir or "NEW_DIR")
-    committing = context.format_committing_command(new_dir or "NEW_DIR", damage.plan)
     keeping = (
         "The logs are right if somebody has copied them over other logs, whose .crc files stayed. "
         f"If you keep them, consumers get the records as they are. {KEEPING_IS_FINAL}"
@@ -94,27 +93,14 @@ def build_choice(
         keeping,
         f"To keep the logs, run `{keep}`, and then the verdict again.",
         recovering,
-    )
-    decisions = way_out.plan_recovering(
-        lambda commits: decision.with_notes(
-            "after",
-            f"To trust the checksums, run `{committing if commits else recover}`, "
-            "and follow its steps.",
-            COMMITTING_IS_FINAL if commits else "",
-        ),
-        has_offsets=committing is not None,
+        f"To trust the checksums, run `{recover}`, and follow its steps.",
     )
     failed = sum(it.changed for it in mismatch.undecided)
     offers = [
         Offer("keep_record", f"{keeping} Run this, and then the verdict:", keep, records=failed),
-        Offer(
-            "trust_checksums",
-            f"{recovering} Run this, and follow its steps:",
-            recover,
-            command_with_offsets=committing,
-        ),
+        Offer("trust_checksums", f"{recovering} Run this, and follow its steps:", recover),
     ]
-    return [STOP, _SEARCH, *decisions], tuple(offers if new_dir else offers[:1])
+    return [STOP, _SEARCH, decision], tuple(offers if new_dir else offers[:1])
 
 
 def _list_evidence(mismatch: Mismatch, context: CommandContext) -> Iterator[str]:

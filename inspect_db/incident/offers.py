@@ -13,7 +13,7 @@ For each backup, :func:`list_offers` takes the first case that applies:
 * Otherwise, offer a command for each leftover.
 
 The backups from before an earlier recovery get none of these, but one line that names them all.
-Two offers need no backup: :func:`offer_to_close_gaps` and :func:`announce_doubt`.
+:func:`announce_doubt` needs no backup.
 
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
 """
@@ -34,12 +34,11 @@ from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Impact, Offer
 from inspect_db.check.steps import PlannedStep, compose_text
-from inspect_db.incident import offset_mapping, output_folder, replacement
+from inspect_db.incident import impact, output_folder, replacement
 from inspect_db.incident.damage import Damage
-from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
-from inspect_db.incident.way_out import RECOVERY_DRAWBACKS, CommandContext, warn_of_blocked_events
+from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
@@ -99,7 +98,7 @@ def list_offers(
         all_leftovers = list_leftovers(installed_directory, after_filling=False)
     else:
         all_leftovers = list_leftovers(directory, after_filling=rebuilds)
-    if rebuilds and not context.is_copy:
+    if rebuilds and not (context.is_copy or directory.keeps_offsets):
         # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
@@ -170,13 +169,12 @@ def _offer_unproven_positions(
     """
     if not (groups := directory.consumers.fallback_offsets.unproven):
         return
-    group_positions = [GroupPosition.from_saved(item, exact=False) for item in groups]
     losses = {
         key: count_loss(directory, key, commits={}, stale=False)
         for key in directory.partitions_to_save
-        if any(key in item.offsets for item in group_positions)
+        if any(key in item.offsets_by_partition() for item in groups)
     }
-    if not (records := sum(offset_mapping.predict_new_offsets(directory, group_positions, losses))):
+    if not (records := impact.count_read(directory, losses, groups)):
         return
     try:
         salvage_dir = context.choose_recovery_paths(directory.evidence).salvage
@@ -203,20 +201,6 @@ def _offer_unproven_positions(
     )
 
 
-def offer_to_close_gaps(
-    directory: DirectorySalvage, context: CommandContext, blocked_events: int
-) -> Offer:
-    """Offer a recovery for a directory that the steps keep, although its logs have gaps."""
-    advice, command, committing = _advise_recovery(directory, context, blocked_events)
-    return Offer(
-        "kept_gap",
-        "Remove the gap with a recovery, so that new backups pass their validation. "
-        f"{RECOVERY_DRAWBACKS} {advice}",
-        command,
-        command_with_offsets=committing,
-    )
-
-
 def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
     """Say why a recovery will not be complete, although the ``rows`` count no lost record.
 
@@ -226,23 +210,6 @@ def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
     if signs and not any(row.measure in _LOSS_MEASURES for row in rows):
         text = f"`recover` will warn that records may be missing. The reason: {signs[0]}."
         yield Offer("recovery_doubt", text, command=None)
-
-
-def _advise_recovery(
-    directory: DirectorySalvage, context: CommandContext, blocked_events: int
-) -> tuple[str, str | None, str | None]:
-    """Return the last sentence of an offer to recover, and its command without and with offsets."""
-    if blocked_events:
-        return warn_of_blocked_events(blocked_events), None, None
-    try:
-        new_dir = context.choose_recovery_paths(directory.evidence).new_dir
-    except output_folder.NoOutputDirectory as error:
-        return f"{error} {RERUN_FOR_COMMAND}", None, None
-    return (
-        "Stop the broker, run this command, and follow its steps:",
-        context.format_recover_command(new_dir),
-        context.format_committing_command(new_dir, directory.plan),
-    )
 
 
 def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:

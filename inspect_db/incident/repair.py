@@ -12,7 +12,6 @@ from operator import eq
 from typing import Final
 
 from cursus import layout
-from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.bad_blocks import read_with_zeros
@@ -25,14 +24,12 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from inspect_db.bootstrap.steps import find_unused_paths
-from inspect_db.check.assessment import Impact, Incident, Kind, Offer
+from inspect_db.check.assessment import Impact, Incident, Kind
 from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.check.steps import COMMITTING_IS_FINAL, PlannedStep
+from inspect_db.check.steps import PlannedStep
 from inspect_db.incident import causes, impact, output_folder, way_out
 from inspect_db.incident.losses import UNKNOWN, Count
-from inspect_db.incident.text import RECOVERY_INSTEAD
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup
 
@@ -50,12 +47,17 @@ def find_repair(
     config: StartupConfig | None,
     context: CommandContext,
 ) -> Repair | None:
-    """Return the repair that the user's backups allow, also if it needs one that is an archive."""
-    passed = [it for it in backups if it.source]
-    if not (passed and context.may_repair) or plan.release.age != "current":
+    """Return the repair that the user's backups allow. Only a rebuild reads archives."""
+    passed = [it for it in backups if it.source and it.source.archive is None]
+    if (
+        not passed
+        or context.is_only_a_check
+        or context.is_read_only
+        or plan.release.age != "current"
+    ):
         return None
     # The newest backup knows best how far each group had read before the damage.
-    passed.sort(key=lambda it: (not _is_archive(it), it.recency), reverse=True)
+    passed.sort(key=lambda it: it.recency, reverse=True)
     try:
         originals = find_originals(evidence, ScannedLogs.of(plan), (it.evidence for it in passed))
         if not originals.logs:
@@ -64,24 +66,6 @@ def find_repair(
     except OSError:  # the assessment reads the same files, and reports that
         return None
     return repair if repair.is_possible else None
-
-
-def _is_archive(backup: Backup) -> bool:
-    return backup.source is not None and backup.source.archive is not None
-
-
-def ask_to_unpack(repair: Repair, backups: Sequence[Backup]) -> PlannedStep | None:
-    """Return the advice for a repair that needs archives, which the command does not read."""
-    used = repair.originals.list_copies()
-    names = [it.source.archive for it in backups if it.source and it.evidence in used]
-    if not (archives := list(filter(None, names))):
-        return None
-    action = f"Unpack {join_first(archives)}, which allows a repair that keeps all offsets."
-    return PlannedStep("search", action).with_notes(
-        "after",
-        "Run `inspect-db verdict` again with the unpacked directory as `--fill-from` before you "
-        "continue.",
-    )
 
 
 # -- the assessment ----------------------------------------------------------------------
@@ -153,67 +137,29 @@ def _list_replacements(evidence: Evidence, plan: Plan, repair: Repair) -> Iterat
 
 
 def build_steps(
-    plan: Plan,
-    repair: Repair,
-    passed: Sequence[PassedRange],
-    backups: Sequence[Backup],
-    context: CommandContext,
+    plan: Plan, repair: Repair, passed: Sequence[PassedRange], context: CommandContext
 ) -> list[PlannedStep]:
     """Return the steps that make the repair. Raises :class:`output_folder.NoOutputDirectory`."""
-    log_dir = os.path.realpath(context.log_dir)
-    size = sum(it.entry.size for it in repair.originals.logs if it.had_file)
-    # Beside the log directory, the archive usually needs only hard links.
-    folder = context.choose_directory(
-        output_folder.SpaceNeeded(moved=size),
-        prefer_parent=output_folder.can_rename(log_dir, os.path.dirname(log_dir)),
-    )
-    (archive,) = find_unused_paths(log_dir, folder, ["damaged"])
-    # A running broker may have more damage by the time of its stop, so name every directory.
-    copies = [it for it in backups if it.source and not _is_archive(it)]
-    words = [f"cursus repair --log-dir {quote(context.log_dir)}"]
-    words += [f"--config {quote(context.config)}"] if context.config else []
-    words += (
-        f"--from {quote(it.name)}" for it in sorted(copies, key=lambda it: it.recency, reverse=True)
-    )
-    words += (f"--archive {quote(archive)}", "--execute")
-    words += [way_out.ACCEPT_INCOMPLETE] if repair.gaps else []
-    step = PlannedStep("repair", "Put the original records back.", " ".join(words)).with_notes(
+    step = way_out.build_repair_step(context, rebuilds=False).with_notes(
         "after",
-        "All offsets stay as they are.",
         *repair.warn_of_unproven_ends(),
         *warn_of_passed_records(passed),
         AFTER_BAD_BLOCKS if ScannedLogs.of(plan).has_bad_blocks else "",
     )
-    return [step, *_archive_rotated_files(repair, archive, context)]
+    return [step, *_move_rotated_files(repair, context)]
 
 
-def _archive_rotated_files(
-    repair: Repair, archive: str, context: CommandContext
-) -> Iterator[PlannedStep]:
+def _move_rotated_files(repair: Repair, context: CommandContext) -> Iterator[PlannedStep]:
     """Move what logrotate has left of the repaired logs. ``cursus replace`` would reject it."""
     logs = tuple(it.entry.path for it in repair.originals.logs)
     unknown = (it for it in repair.view.entries if it.kind in UNRECOGNISED_KINDS)
+    if not (rotated := [it for it in unknown if it.path.startswith(logs)]):
+        return
+    need = output_folder.SpaceNeeded(moved=sum(it.size for it in rotated))
+    target = context.choose_new_path("rotated", need)
     commands = []
-    for path in (it.path for it in unknown if it.path.startswith(logs)):
-        folder = quote(os.path.join(archive, os.path.dirname(path)))
-        commands.append(f"mkdir -p {folder} && mv -bt {folder} {context.quote_path(path)}")
-    if commands:
-        action = "Move the rotated files to the archive, and keep logrotate away from the logs."
-        yield PlannedStep("repair", action, " && ".join(commands))
-
-
-def offer_recovery(evidence: Evidence, plan: Plan, context: CommandContext) -> Offer:
-    """Return the long way, which only ``--all`` shows."""
-    try:
-        new_dir = context.choose_recovery_paths(evidence).new_dir
-    except output_folder.NoOutputDirectory:
-        new_dir = "NEW_DIR"
-    commits = way_out.has_consumer_offsets(plan)
-    drawback = f"{COMMITTING_IS_FINAL} " if commits else ""
-    text = (
-        "Recover the directory, if the repair fails. "
-        "A recovery rewrites all topics, and can renumber their records. "
-        f"{drawback}Stop the applications and the broker, run this command, and follow its steps: "
-        f"`{context.format_recover_command(new_dir, commits_offsets=commits)}`"
-    )
-    return Offer(RECOVERY_INSTEAD, text, command=None)
+    for item in rotated:
+        folder = quote(os.path.join(target, os.path.dirname(item.path)))
+        commands.append(f"mkdir -p {folder} && mv -bt {folder} {context.quote_path(item.path)}")
+    action = "Move the rotated files away, and keep logrotate away from the logs."
+    yield PlannedStep("repair", action, " && ".join(commands))

@@ -59,7 +59,9 @@ def add_notice(
     assessment = judgement.assessment or Assessment()
     notice = _describe_backup(location, plan, _is_healthy(plan, assessment), settings, config)
     assessment = drop_start_of_backup(assessment, location, plan, settings)
-    return replace(judgement, assessment=assessment, offers=(notice, *judgement.offers))
+    remedy = judgement.remedy if assessment.way_out else "none"
+    offers = (notice, *judgement.offers)
+    return replace(judgement, assessment=assessment, remedy=remedy, offers=offers)
 
 
 def adapt_opening(lines: Iterable[str], offers: Iterable[Offer]) -> Iterable[str]:
@@ -116,7 +118,7 @@ def _is_healthy(plan: Plan, assessment: Assessment) -> bool:
         and not (find_backup_change(plan.findings) or find_signs_of_loss(plan.findings))
         and not (assessment.impact or assessment.incomplete_transactions)
         and all(item.kind == "crash" for item in assessment.incidents)
-        and all(step.command in {None, START.command} for step in assessment.recovery_steps)
+        and all(step.command in {None, START.command} for step in assessment.way_out)
     )
 
 
@@ -154,11 +156,7 @@ def _describe_backup(
         log_dir = os.path.abspath(log_dir) if log_dir else "LOG_DIR"
         sentences += _explain_restore(location, log_dir, config)
     else:
-        sentences += (
-            "Prefer an intact backup.",
-            "A recovery can renumber the records of this one. To avoid that where possible, copy "
-            "it to the broker's empty log directory, and run the verdict there with --config.",
-        )
+        sentences.append("Prefer an intact backup.")
     notice_type = _LiveCopyNotice if is_live_copy else Offer
     return notice_type(_IS_BACKUP, " ".join(sentences), command=None)
 
@@ -216,4 +214,4 @@ def judge_missing_directory(log_dir: str, config: StartupConfig, as_of: int) -> 
     ]
     rows = tuple(impact.make_row("possibly_missing", losses.UNKNOWN))
     assessment = Assessment((Incident("missing", text),), rows, to_rows(steps), NOT_EXAMINED)
-    return replace(judgement, assessment=assessment, behind_copy=True)
+    return replace(judgement, assessment=assessment, remedy="by_hand", behind_copy=True)

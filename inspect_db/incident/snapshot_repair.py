@@ -75,6 +75,11 @@ def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep
         )
 
 
+def has_damage(damage: Damage) -> bool:
+    """Is any snapshot file damaged?"""
+    return bool(_find_damaged_files(damage))
+
+
 def has_irreplaceable_damage(damage: Damage) -> bool:
     """Is a later snapshot file damaged whose first events are gone? A recovery saves the rest."""
     return any(item.log.log_start for item in _find_damaged_later_files(damage).values())

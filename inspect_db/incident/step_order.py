@@ -36,6 +36,17 @@ def _add_application_start(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     return list(steps) if has_step(steps, "applications") else [*steps, START_APPLICATIONS]
 
 
+def add_restart(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    """Stop and start the broker around steps that keep all offsets. Applications can run on."""
+    return [_STOP_ONLY_BROKER, *steps, START, _RESTART_FAILED]
+
+
+def _stop_applications(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    """Turn a mere restart of the broker into one of the applications too."""
+    replacements = {_STOP_ONLY_BROKER: STOP, _RESTART_FAILED: START_APPLICATIONS}
+    return [replacements.get(step, step) for step in steps]
+
+
 def add_start_steps(initial_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
     """Add the steps that start the broker and the applications, if earlier steps stop them.
 
@@ -54,7 +65,7 @@ def add_manifest_warning(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Warn that topics get the settings of an outdated manifest."""
     if has_step(steps, "build"):
         return add_notes(
-            steps, "build", "after", OUTDATED_MANIFEST, "`recover` says how to set them."
+            steps, "build", "after", OUTDATED_MANIFEST, "The command says how to set them."
         )
     check = PlannedStep("repair", "Check the settings of all topics.").with_notes(
         "after",
@@ -72,16 +83,17 @@ def add_application_notes(steps: Sequence[PlannedStep], notes: Sequence[str]) ->
     if not has_step(steps, "start", "applications"):  # it is running, or this is an archive
         action = "While the broker runs, prepare the applications before they continue."
         return [*steps, PlannedStep("applications", action).with_notes("after", *notes)]
+    steps = _stop_applications(steps)
     if not has_step(steps, "stop"):  # they would connect as soon as the broker is back
         steps = add_notes(steps, "start", "before", "Make sure that the applications are stopped.")
     return add_notes(_add_application_start(steps), "applications", "before", *notes)
 
 
-def add_gap_decision(steps: Sequence[PlannedStep], *decision: PlannedStep) -> list[PlannedStep]:
-    """Let the operator decide on a gap before anything starts."""
+def add_decision(steps: Sequence[PlannedStep], decision: PlannedStep) -> list[PlannedStep]:
+    """Let the operator decide before anything starts."""
     if has_step(steps, "start"):
         steps = _add_application_start(steps)
-    return _add_before_start(steps, *decision)
+    return _add_before_start(steps, decision)
 
 
 def add_searches(
@@ -96,17 +108,20 @@ def add_searches(
 
 def add_repair(repair: Sequence[PlannedStep], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Put the steps of a ``repair`` in front of the ``steps`` that the repaired directory needs."""
-    # ``cursus repair`` goes by the names on disk.
+    # A repair in place goes by the names on disk. It also notes lost starts, so it runs only once.
     repair = [*(item for item in steps if item.kind == "rename"), *repair]
-    steps = [item for item in steps if item.kind != "rename"]
-    if all(item.kind == "start" for item in steps):  # to applications, this is a mere restart
-        return [_STOP_ONLY_BROKER, *repair, START, _RESTART_FAILED]
-    return add_start_steps([STOP, *repair, *(item for item in steps if item.kind != "stop")])
+    commands = {item.command for item in repair} - {None}
+    rest = [item for item in steps if item.kind != "stop" and item.command not in commands]
+    if all(item in {START, _RESTART_FAILED} for item in rest):
+        return add_restart(repair)
+    if _RESTART_FAILED in rest:
+        return [_STOP_ONLY_BROKER, *repair, *rest]
+    return add_start_steps([STOP, *repair, *rest])
 
 
 def add_after_stop(step: PlannedStep, steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Put ``step``, which needs a stopped broker, in front of ``steps``."""
-    rest = [item for item in steps if item.kind != "stop"]
+    rest = [item for item in _stop_applications(steps) if item.kind != "stop"]
     if not _is_cutover(rest):
         return add_start_steps([STOP, step, *rest])
     # A cutover is advised only if no broker is using the directory, so no script needs the command.

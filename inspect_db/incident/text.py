@@ -16,7 +16,6 @@ from cursus.console.name_lists import MAX_NAMES, format_names, join_first, join_
 from cursus.console.terminal import display_width, format_quantity, pad_to_width
 from inspect_db.check.assessment import Assessment, Impact, Offer, Step
 from inspect_db.check.steps import (
-    COMMITTING_IS_FINAL,
     StepLayout,
     find_command,
     format_step,
@@ -41,8 +40,6 @@ NOT_STORED: Final = (
 #: The numbers of rows and of optional steps that are shown without ``--all``.
 ROWS: Final = 8
 OFFERS: Final = 4
-#: The kind of the optional step that has the recovery, if the numbered steps repair the directory.
-RECOVERY_INSTEAD: Final = "recovery_instead_of_repair"
 _DEFAULT_SUBJECTS: Final = {
     "read_again": "other groups, if any",
     "never_read": "any group",
@@ -174,14 +171,14 @@ def format_figure(item: Impact) -> str:
 def recovers(assessment: Assessment) -> bool:
     """Do the steps build a new directory with ``inspect-db recover``, and install it?"""
     return all(
-        find_command(assessment.recovery_steps, program) is not None
+        find_command(assessment.way_out, program) is not None
         for program in ("inspect-db recover", "cursus replace")
     )
 
 
 def repairs(assessment: Assessment) -> bool:
-    """Do the steps put records back with ``cursus repair``?"""
-    return find_command(assessment.recovery_steps, "cursus repair") is not None
+    """Do the steps run ``cursus repair``?"""
+    return find_command(assessment.way_out, "cursus repair") is not None
 
 
 def has_full_procedure(assessment: Assessment) -> bool:
@@ -190,7 +187,7 @@ def has_full_procedure(assessment: Assessment) -> bool:
     Only such a verdict is long, and only its reader can do without the findings.
     """
     kinds = {item.kind for item in assessment.incidents}
-    starts = find_command(assessment.recovery_steps, "systemctl start") is not None
+    starts = find_command(assessment.way_out, "systemctl start") is not None
     is_serious = bool(assessment.impact) or recovers(assessment) or repairs(assessment)
     return starts and is_serious and "other_release" not in kinds
 
@@ -215,9 +212,7 @@ def format_assessment(
     yield from _format_incidents(assessment, everything=everything, hides_findings=hides_findings)
     if assessment.impact or notes or is_harmless(assessment):
         yield ""
-        yield (
-            "Expected result of the steps below" if assessment.recovery_steps else "Expected result"
-        )
+        yield ("Expected result of the steps below" if assessment.way_out else "Expected result")
     if assessment.impact:
         yield from _format_impact(assessment, everything=everything)
     elif is_harmless(assessment):
@@ -226,9 +221,9 @@ def format_assessment(
     if host_fixes:
         yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes, {}))
     yield from before_steps
-    if assessment.recovery_steps:
+    if assessment.way_out:
         yield from ("", "Recovery steps")
-    for number, step in enumerate(assessment.recovery_steps, 1):
+    for number, step in enumerate(assessment.way_out, 1):
         yield from _format_step(f"{number}.", step)
 
 
@@ -276,7 +271,7 @@ def _select_figures(
     if any(it.is_loss and it.precision in {"unknown", "at_least"} for it in rows):
         # If a loss has no bound, it goes without saying that what consumers miss has none.
         shown = [it for it in shown if it.measure in _TOTALS or it.precision != "unknown"]
-    if recovers(assessment):
+    if recovers(assessment) or repairs(assessment):
         # The step for the applications names the aggregates, with their versions.
         shown = [it for it in shown if it.measure != "missing_versions"]
     suspected = [it for it in shown if (it.measure, it.records) == ("possibly_missing", None)]
@@ -286,7 +281,8 @@ def _select_figures(
         sentences.append(_describe_suspected(suspected, has_other_rows=has_other_rows))
     # No file shows such a group, so its figure is just the size of all logs.
     lost_groups = [it for it in shown if (it.measure, it.group) == ("read_again", None)]
-    if lost_groups and any(step.if_skipped for step in assessment.way_out):
+    has_offsets_step = _find_offsets_step(assessment) is not None
+    if lost_groups and (has_offsets_step or recovers(assessment) or repairs(assessment)):
         shown = [it for it in shown if it not in lost_groups]
         sentences.append(_LOST_GROUPS)
     return shown, sentences
@@ -343,9 +339,7 @@ def _format_first_offers(
 
 def _format_each_offer(offers: Sequence[Offer], footnotes: Mapping[Offer, str]) -> Iterator[str]:
     for item in offers:
-        yield from _format_step("-", Step(item.text, item.shown_command))
-        if item.command_with_offsets:
-            yield f"    {COMMITTING_IS_FINAL}"
+        yield from _format_step("-", Step(item.text, item.command))
         if item in footnotes:
             yield f"    {safe_text(footnotes[item])}"
 
@@ -402,7 +396,7 @@ def _find_offsets_step(assessment: Assessment) -> int | None:
     """Return the number of the step that restores the consumer offsets, if there is one."""
     # Only that step says what happens if it is skipped.
     return next(
-        (number for number, step in enumerate(assessment.recovery_steps, 1) if step.if_skipped),
+        (number for number, step in enumerate(assessment.way_out, 1) if step.if_skipped),
         None,
     )
 

@@ -24,10 +24,8 @@ The JSON format is stable::
      "way_out": [{"text", "command", "owner", "without"}],
      "incomplete_transactions": [{"transactional_id", "epoch", "topic", "partition", "certainty",
                                   "surviving_offsets", "consumer_offsets"}],
-     "way_out_with_offsets": [{"text", "command", "owner", "without"}],
-     "data_may_be_missing",
-     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records",
-                 "command_with_offsets"}],
+     "remedy", "data_may_be_missing",
+     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}],
      "comparisons": [{"copy", "compared", "unchecked"}],
      "differences": [{"topic", "partition", "offset", "path", "position", "copy", "replaced",
                       "reason"}],
@@ -42,7 +40,7 @@ The JSON format is stable::
 
 ``copy`` is the path of a backup. ``way_out`` has the recovery steps, in which ``owner`` marks the
 step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
-The keys that end with ``with_offsets`` have what is printed: the same with ``--commit-offsets``.
+``remedy`` is one of :data:`inspect_db.check.assessment.Remedy`, or null if nothing was assessed.
 """
 
 import re
@@ -186,7 +184,7 @@ def _add_warnings(
         host_offers = list(host_checks.check_host(evidence, plan, settings, config_file))
         # If wrong permissions hid files, the conclusions above are void.
         if denial := host_checks.explain_denial(plan, assessment, host_offers):
-            judgement = replace(judgement, assessment=denial, behind_copy=False)
+            judgement = replace(judgement, assessment=denial, remedy="by_hand", behind_copy=False)
             offers = ()
         # A segment is overdue if retention will delete it soon after the broker starts.
         offers = (
@@ -240,7 +238,7 @@ def assess_safely(
             or conflicts.find_conflict_copies(evidence)
             or (plan.in_use and list_deleted_files(plan.log_dir))
         ):
-            return replace(judgement, assessment=Assessment())
+            return replace(judgement, assessment=Assessment(), remedy="none")
         context = CommandContext(
             plan.log_dir,
             settings,
@@ -257,6 +255,7 @@ def assess_safely(
         return replace(
             judgement,
             assessment=result.assessment,
+            remedy=result.remedy,
             offers=result.offers,
             behind_copy=result.is_behind_backup,
             scrub=result.scrub or Scrub(),
@@ -272,7 +271,8 @@ def assess_safely(
         )
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
         incident = Incident("unknown", f"{message}. Please report it.")
-        return replace(judgement, assessment=Assessment((incident,), (unknown,), (), NOT_EXAMINED))
+        assessment = Assessment((incident,), (unknown,), (), NOT_EXAMINED)
+        return replace(judgement, assessment=assessment, remedy="by_hand")
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -383,6 +383,7 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
             )
         },
         **assessment_json(judgement.assessment),
+        "remedy": judgement.remedy,
         "data_may_be_missing": judgement.data_may_be_missing,
         "offers": list(map(msgspec.to_builtins, judgement.offers)),
     }
@@ -460,7 +461,7 @@ def _format_assessed(
     """Yield the sections that follow the headline."""
     # The offers go to three sections: fixes to the machine (unless a recovery step has the same
     # command), warnings about retention, and the remaining optional steps.
-    step_commands = {step.command for step in assessment.recovery_steps if step.command}
+    step_commands = {step.command for step in assessment.way_out if step.command}
     host_fixes = [
         item
         for item in judgement.offers
@@ -474,7 +475,7 @@ def _format_assessed(
     findings = judgement.findings
     notes: Sequence[str] = ()
     footnotes: Mapping[Offer, str] = {}
-    if assessment.recovery_steps or optional_steps:
+    if assessment.way_out or optional_steps:
         assessment, optional_steps, findings, notes, footnotes = brief.arrange(
             judgement, assessment, optional_steps, everything=everything
         )
@@ -482,7 +483,7 @@ def _format_assessed(
 
     before_steps = list(text.format_overdue(overdue, retention.ADVICE, everything=everything))
     after_steps = list(text.format_offers(optional_steps, footnotes, everything=everything))
-    if any(item.kind in _BEFORE_A_START for item in optional_steps) and assessment.recovery_steps:
+    if any(item.kind in _BEFORE_A_START for item in optional_steps) and assessment.way_out:
         before_steps, after_steps = before_steps + after_steps, []
     remedy = "The repair" if text.repairs(assessment) else "A recovery"
     comparison = list(
@@ -516,7 +517,7 @@ def _explain_findings(
     judgement: Judgement, result: Assessment, *, everything: bool
 ) -> Iterator[str]:
     for line in verdict_text.format_details(judgement, everything=everything):
-        yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
+        yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.way_out else line
 
 
 def _summarize_findings(
@@ -548,9 +549,9 @@ def _describe_scrub(scrub: Scrub, log_dir: str, remedy: str, *, everything: bool
     losses = [
         f"{item.topic}/{item.partition} is missing {describe_loss(item)}. "
         + (
-            "A recovery restores them."
+            f"{remedy} restores them."
             if item.restored
-            else f"A recovery does not restore them, because {item.reason}."
+            else f"{remedy} does not restore them, because {item.reason}."
         )
         for item in scrub.lost_keys
     ]

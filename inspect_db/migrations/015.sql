@@ -15,7 +15,7 @@
 -- removes: aggregate_events recovered consumer_status replayed_groups replayed_offsets
 -- removes: replayed_revisions offset_snapshots offset_snapshot_items fenced_snapshots
 -- removes: epoch_conflicts revision_conflicts dropped_partitions offset_regressions producer_states
--- removes: transaction_offsets open_transactions
+-- removes: transaction_offsets open_transactions way_out_with_offsets
 
 -- A restore may have abandoned a record from a backup that no newer copy confirms. Like a record in
 -- a deleted segment, it stays in the tables, and counts for nothing. So its span is a gap.
@@ -121,3 +121,10 @@ alter table topics add snapshot_retention text;
 
 -- The snapshot file of later upstream releases can be the only trace of an aggregate.
 update files set class = 'client_data' where kind = 'aggregate_snapshots_v2';
+
+-- One table has the steps that the verdict printed. These committed the exact offsets.
+create table if not exists way_out (step, text, command, owner, without_it);
+create table if not exists way_out_with_offsets (step, text, command, owner, without_it);
+delete from way_out where exists (select 1 from way_out_with_offsets);
+insert into way_out (step, text, command, owner, without_it)
+select step, text, command, owner, without_it from way_out_with_offsets;

@@ -63,7 +63,6 @@ LEADING_COLUMNS: Final = {
     "incidents": "number kind text path",
     "impact": "topic partition measure records precision group_name",
     "way_out": "step text command",
-    "way_out_with_offsets": "step text command",
     "incomplete_transactions": "transactional_id topic partition certainty surviving_offsets",
     "restores": "restored_at kind went_back_to source archive",
     "events": "at event who topic initialisation outcome",

@@ -166,7 +166,7 @@ def test_the_recovery_steps_of_0_3_0_are_not_shown(caplog):
     path = str(stored_database(6, OLDER))
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as stored:
         assert stored.execute("select count(*) > 0 from way_out").fetchall() == [(1,)]
-    assert judge(path).assessment.recovery_steps == ()
+    assert judge(path).assessment.way_out == ()
     assert "are out of date" in caplog.text
 
 

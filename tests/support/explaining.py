@@ -34,8 +34,8 @@ def assess_and_render(
     assert json.dumps(verdict.verdict_json(result))
     assert all(row.records is None or row.records >= 0 for row in found.impact), found.impact
     # Nothing changes during a test, so everything can be counted.
-    assert not [step for step in found.recovery_steps if "cannot be counted" in step.text]
+    assert not [step for step in found.way_out if "cannot be counted" in step.text]
     if result.verdict in {"refuses", "starts_with_damage"}:
         assert found.incidents
-        assert found.recovery_steps
+        assert found.way_out
     return found

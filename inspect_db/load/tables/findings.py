@@ -66,7 +66,7 @@ def load_assessment(writer: Writer, assessment: Assessment) -> None:
     columns = {"group": "group_name", "without": "without_it"}
     for table, items in assessment_json(assessment).items():
         # The assessment's JSON has one list for each table.
-        order_column = "step" if table.startswith("way_out") else "number"
+        order_column = "step" if table == "way_out" else "number"
         writer.insert(
             table,
             (

@@ -59,7 +59,6 @@ def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> J
         release_hint      where to read on, if that release is an older one
         incidents         what has probably happened, such as a crash or a lost file
         impact, way_out   the affected records, and the recovery steps for the operator
-        way_out_with_offsets   those steps with ``recover --commit-offsets``, if they differ
         steps, actions    the phases of a broker's startup, and the files that it would change
         findings          the individual problems; ``first_cause`` decides the verdict
         topics, groups    the first rows of each list, with the full count in ``*_total``
@@ -168,7 +167,7 @@ def describe_partial_input(connection: SqlConnection, overview: JsonObject) -> J
 def has_recovery_steps(connection: SqlConnection) -> bool:
     """Does the overview show recovery steps that are worth a link?"""
     assessment = read_assessment(connection)
-    has_steps = bool(assessment and assessment.recovery_steps)
+    has_steps = bool(assessment and assessment.way_out)
     return has_steps and not _needs_only_a_start(assessment)
 
 
@@ -179,7 +178,7 @@ def _needs_only_a_start(assessment: Assessment | None) -> bool:
     """
     return assessment is None or (
         all(incident.kind == "crash" for incident in assessment.incidents)
-        and len(assessment.recovery_steps) <= 1
+        and len(assessment.way_out) <= 1
         and not assessment.impact
     )
 

@@ -63,9 +63,7 @@ _DESCRIBING_FILES: Final = _split_names(
     "orphan_contents aggregate_gaps producer_gaps removals"
 )
 #: These tables describe the problems themselves.
-_ASSESSMENT: Final = _split_names(
-    "incidents impact way_out way_out_with_offsets incomplete_transactions"
-)
+_ASSESSMENT: Final = _split_names("incidents impact way_out incomplete_transactions")
 #: These tables have nothing from the internal topic.
 _OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_snapshots")
 #: All that a damaged snapshot file can affect. In a later release, snapshots also give versions.

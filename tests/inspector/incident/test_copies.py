@@ -311,7 +311,7 @@ def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, bac
     remove_checksums(logs)
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, fill_from=[str(backup)])
-    assert (judged.data_may_be_missing, bool(judged.assessment.recovery_steps)) == (True, True)
+    assert (judged.data_may_be_missing, bool(judged.assessment.way_out)) == (True, True)
     # Now the groups prove it, because they have kept their epochs.
     assert (judged.offers, save(logs, backup)[1]) == ((), RIDES)
 

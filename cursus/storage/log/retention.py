@@ -112,8 +112,8 @@ def retain(
             if number >= len(limits):
                 _make_read_only(fs, paths, base)
             else:
-                markers = listing.find_markers(base)
                 lost = listing.find_index_bases(bases[number - 1] + 1 if number else 0, base)
+                markers = [path for it in (base, *lost) for path in listing.find_markers(it)]
                 remove_segment(fs, paths, base, note_removal, markers, lost)
     except OSError as error:
         failure = error

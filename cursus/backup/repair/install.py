@@ -26,6 +26,7 @@ from cursus.evidence.repair.plan import Repair
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.formats.metadata import log_start
 from cursus.formats.metadata.log_start import StartRecord
+from cursus.formats.segment import compaction_marker
 from cursus.host.attributes import Attributes
 from cursus.host.mounts import nearest_existing
 from cursus.host.room import shares_free_space
@@ -36,13 +37,18 @@ from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import Durable, discard
 
 _CHUNK_BYTES: Final = 1 << 20
-_REMNANTS: Final = {layout.FileKind.SEGMENT_INDEX, layout.FileKind.SEGMENT_CHECKSUMS}
+_REMNANTS: Final = {
+    layout.FileKind.SEGMENT_INDEX,
+    layout.FileKind.SEGMENT_CHECKSUMS,
+    layout.FileKind.COMPACTION_MARKER,
+}
 #: The errors of a file system or a pair of them on which this hard link is not possible.
 _NO_LINK: Final = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP, errno.ENOSYS})
 
 
 def require_space(evidence: Evidence, logs: Sequence[RepairedLog], archive: str | None) -> None:
     """Raise ``ReplaceError`` unless the new logs and the archive fit."""
+    logs = [it for it in logs if not it.marker]
     log_dir, folder = evidence.log_dir, nearest_existing(archive or evidence.log_dir)
     old_sizes = [entry.size for it in logs if (entry := evidence.get(it.entry.path))]
     leftovers = (evidence.get(locate_temporary(it.entry.path)) for it in logs)
@@ -58,7 +64,13 @@ def install_logs(disk: Durable, evidence: Evidence, repair: Repair, archive: str
     """Repair the locked directory. Raises :class:`EditError` and ``OSError``."""
     # A start on a short log deletes its checksums. The other damage can prevent that start.
     logs = sorted(repair.originals.logs, key=lambda it: not it.was_short)
+    for path in repair.outdated_indexes:  # first, because beside the whole log it looks like damage
+        disk.unlink(os.path.join(evidence.log_dir, path))
+        trees.sync_folders(disk, os.path.join(evidence.log_dir, os.path.dirname(path)))
     for log in logs:
+        if log.marker:
+            _install_marker(disk, os.path.join(evidence.log_dir, log.entry.path), log.entry.size)
+            continue
         with stage(f"repairing {log.entry.path}"):
             path = os.path.join(evidence.log_dir, log.entry.path)
             if log.had_file:
@@ -74,6 +86,14 @@ def install_logs(disk: Durable, evidence: Evidence, repair: Repair, archive: str
             trees.sync_folders(disk, os.path.dirname(path))
     if not logs:  # an earlier run may have been interrupted just before its last sync
         trees.sync_folders(disk, evidence.log_dir, {topic for topic, _ in repair.plan.partitions})
+
+
+def _install_marker(disk: Durable, log: str, size: int) -> None:
+    """A damaged marker is not archived, because all markers have the same content."""
+    with replace_file(disk, layout.compaction_marker(log, size), os.lstat(log)) as file:
+        file.append(compaction_marker.encode())
+        file.fsync()
+    trees.sync_folders(disk, os.path.dirname(log))
 
 
 def accept_lost_start(disk: Durable, plan: Plan, key: PartitionKey) -> None:

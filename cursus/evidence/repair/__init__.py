@@ -14,6 +14,7 @@ one, or one of another history, has no matching record.
 
 Start with ``plan``. It takes the lost records from ``lost_records`` and their ``originals``, and
 runs the startup check on the result. ``passed_records`` names the groups that may have missed them.
+``lost_markers`` brings back a compaction marker, and ``events`` protects newer events.
 Nothing is written here; ``cursus.backup.repair`` does that.
 
 Source: docs/spec/segments.md, section 25.

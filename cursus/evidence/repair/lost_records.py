@@ -6,6 +6,7 @@ file says, or if it is gone. Only a suspect is read again, to list its lost offs
 A checksum file has a *slot* for each record that the broker has written with a checksum.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,6 +17,7 @@ import numpy as np
 from cursus import layout
 from cursus.catalogue.findings import Finding
 from cursus.formats.crc32c import crc32c
+from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
 from cursus.formats.segment.text_column import Mask, UInt64s
 from cursus.layout import MAX_OFFSET, FileKind
@@ -28,6 +30,7 @@ from cursus.replay.survey.partition_files import segment_ref
 from cursus.replay.survey.survey import survey
 
 _CHUNK_BYTES: Final = 1 << 18
+_MIN_FRAME_BYTES: Final = len(encode_frame(Record()))
 
 
 class ScannedLogs(NamedTuple):
@@ -240,7 +243,7 @@ def find_lost_records(evidence: Evidence, suspect: Suspect) -> LostRecords | Non
 
 
 def _find_intact_runs(evidence: Evidence, suspect: Suspect, file: ChecksumFile) -> list[_IntactRun]:
-    """Return the runs of a log, in any order.
+    """Return the runs of a log in their order.
 
     ::
 
@@ -256,17 +259,34 @@ def _find_intact_runs(evidence: Evidence, suspect: Suspect, file: ChecksumFile) 
         return [_IntactRun(ref.base, scan.expected_next, 0, scan.end_position)]
     runs: list[_IntactRun] = []
     evidence.scan(ref, lambda batch: runs.extend(_list_intact_runs(file, batch)))
-    return runs
+    return sorted(runs) if file.is_packed else _drop_misplaced_runs(ref.base, runs)
+
+
+def _drop_misplaced_runs(base: int, runs: Iterable[_IntactRun]) -> list[_IntactRun]:
+    """A sector that was written to the wrong place has intact records too.
+
+    Only packed slots state a position. So of two runs that cannot both be in their place, the
+    longer one stays. A wrong choice asks more of the copies, or fails the check of the result.
+    """
+    kept = [_IntactRun(base, base, 0, 0)]
+    for run in sorted(runs, key=lambda it: it.position - it.end):
+        at = bisect_left(kept, run, lo=1)
+        if _can_follow(kept[at - 1], run) and (at == len(kept) or _can_follow(run, kept[at])):
+            kept.insert(at, run)
+    return kept[1:]
+
+
+def _can_follow(earlier: _IntactRun, later: _IntactRun) -> bool:
+    records, size = later.first - earlier.stop, later.position - earlier.end
+    return size >= records * _MIN_FRAME_BYTES if records > 0 else records == size == 0
 
 
 def _list_gaps(base: int, runs: Iterable[_IntactRun]) -> Iterator[_Gap]:
     """Yield the gap before each run of a log, which can be empty, and the gap after the last."""
-    start_of_log = _IntactRun(base, base, 0, 0)
-    previous, *others = sorted([start_of_log, *runs])
-    for run in others:
+    previous = _IntactRun(base, base, 0, 0)
+    for run in runs:
         yield _Gap(previous.stop, run.first, previous.end, run.position)
-        if run.stop > previous.stop:  # a stale sector can repeat earlier records
-            previous = run
+        previous = run
     yield _Gap(previous.stop, MAX_OFFSET, previous.end, end=None)
 
 

@@ -1,5 +1,6 @@
 """Find the originals of a log's lost records in copies, and put the repaired log together."""
 
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from cursus.formats.segment.text_column import Mask
 from cursus.replay.changed_records import open_checksums
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Entry, Evidence, RecordBatch, SegmentScan
+from cursus.replay.losses import has_bad_blocks
 from cursus.replay.survey.partition_files import segment_ref
 
 
@@ -39,6 +41,8 @@ class RepairedLog:
     ranges: Sequence[RecordRange]
     was_short: bool
     had_file: bool
+    #: Its compaction marker, if only that is lost. The log is then neither written nor archived.
+    marker: PatchedLog | None = None
 
     @property
     def key(self) -> PartitionKey:
@@ -61,6 +65,8 @@ class OriginalsSearch:
         self._is_missing: Mask = np.ones(len(lost.offsets), np.bool_)
         self._patches: list[Patch] = []
         self._ranges: list[RecordRange] = []
+        #: The full paths in the copies that could not be searched.
+        self.unreadable: list[str] = []
 
     @property
     def is_finished(self) -> bool:
@@ -71,6 +77,11 @@ class OriginalsSearch:
         """Take the originals that this copy has, and no earlier one."""
         log = copy.get(self._ref.path)
         if log is None or log.type != "file":
+            self.unreadable += (
+                os.path.join(copy.log_dir, it.path)
+                for it in copy.walk_findings
+                if it.code == "file_unreadable" and it.path in {self._ref.topic, self._ref.path}
+            )
             return
         was_missing = self._is_missing.copy()
         ref, resume_from = segment_ref(copy, log, active=False, gaps=True), None
@@ -84,7 +95,11 @@ class OriginalsSearch:
                     return
                 ref = replace(ref, size=end)
                 resume_from = SegmentScan(ref, "clean", start, None, None, 0, ref.base, ())
-            copy.scan(ref, lambda it: self._take(copy, it, ours, theirs), resume_from=resume_from)
+            scan = copy.scan(
+                ref, lambda it: self._take(copy, it, ours, theirs), resume_from=resume_from
+            )
+        if scan.end == "unreadable" and not any(map(has_bad_blocks, scan.findings)):
+            self.unreadable.append(os.path.join(copy.log_dir, log.path))
         self._ranges += self._list_ranges(was_missing & ~self._is_missing, copy)
 
     def _take(

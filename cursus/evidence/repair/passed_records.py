@@ -25,7 +25,7 @@ def find_passed_records(repair: Repair) -> list[PassedRange]:
     groups_by_copy: dict[Evidence, ConsumerResult] = {}
     passed = []
     for name, group in sorted(repair.plan.consumers.groups.items()):
-        for item in (it for log in repair.originals.logs for it in log.ranges):
+        for item in (it for log in repair.originals.logs if not log.marker for it in log.ranges):
             topic, partition = item.key
             last = min(group.offsets.get(topic, {}).get(partition, 0) - 1, item.last)
             # An offset between two adjacent lost records was committed before their loss.

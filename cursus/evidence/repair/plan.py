@@ -9,6 +9,8 @@ from cursus.console.name_lists import join_first
 from cursus.evidence import parallel_scan
 from cursus.evidence.fs.bad_blocks import FAILING_DISK
 from cursus.evidence.patched_view import PatchedView
+from cursus.evidence.repair.events import empty_outdated_indexes, report_reused_versions
+from cursus.evidence.repair.lost_markers import MarkerSearch, list_marker_searches
 from cursus.evidence.repair.lost_records import (
     ScannedLogs,
     find_lost_records,
@@ -44,6 +46,9 @@ class Originals:
     left_lost: Sequence[RecordRange] = ()
     #: The paths of logs whose checksums may belong to other logs. Nothing is repaired then.
     unmatched: Sequence[str] = ()
+    #: The full paths in copies that may have some of ``left_lost``, but cannot be read. Nobody
+    #: should give these records up before that is cured, and they are not in ``without_copy``.
+    unreadable: Sequence[str] = ()
 
     def list_copies(self) -> list[Evidence]:
         """Return the copies that supply a record."""
@@ -58,24 +63,30 @@ def find_originals(
         return Originals(unmatched=[it.ref.path for it in unmatched])
     losses = (find_lost_records(evidence, it) for it in list_suspects(evidence, scanned))
     searches = [OriginalsSearch(evidence, it) for it in losses if it]
-    pending, remaining_copies = searches, iter(copies)
+    markers = list(list_marker_searches(evidence, scanned))
+    pending: list[OriginalsSearch | MarkerSearch] = [*searches, *markers]
+    remaining_copies = iter(copies)
     while pending and (copy := next(remaining_copies, None)):
-        for search in pending:
-            search.search(copy)
+        for unfinished in pending:
+            unfinished.search(copy)
         pending = [it for it in pending if not it.is_finished]
-    logs: list[RepairedLog] = []
+    logs = [it.found for it in markers if it.found]
+    unreadable: list[str] = []
     without_copy: list[RecordRange] = []
     left_lost: list[RecordRange] = []
     for search in searches:
         search.ignore_writes_in_progress()
         if (log := search.build_log()) is None:
-            without_copy += search.list_missing()
+            if search.unreadable and not search.is_finished:
+                unreadable += search.unreadable
+            else:
+                without_copy += search.list_missing()
             left_lost += search.list_lost()
         elif has_resized_records(evidence, search.suspect):
             return Originals(unmatched=[log.entry.path])
         else:
             logs.append(log)
-    return Originals(logs, without_copy, left_lost)
+    return Originals(logs, without_copy, left_lost, unreadable=list(dict.fromkeys(unreadable)))
 
 
 class Repair(NamedTuple):
@@ -90,6 +101,8 @@ class Repair(NamedTuple):
     plan: Plan
     damage: Sequence[Finding]
     gaps: Sequence[RecordRange]
+    #: The aggregate indexes that lack the events that come back. A broker rebuilds them.
+    outdated_indexes: Sequence[str] = ()
 
     @property
     def is_possible(self) -> bool:
@@ -130,18 +143,24 @@ def check_repair(
     evidence: Evidence, originals: Originals, config: StartupConfig | None, as_of: int
 ) -> Repair:
     """Run the startup check on the directory as it would be with the repaired logs."""
-    view = PatchedView(evidence, (it.patched for it in originals.logs))
+    files = [it.marker or it.patched for it in originals.logs]
+    view = PatchedView(evidence, files)
     plan = parallel_scan.plan(view, config, as_of)
+    if indexes := list(empty_outdated_indexes(evidence, plan, originals.logs)):
+        view = PatchedView(evidence, [*files, *indexes])
+        plan = parallel_scan.plan(view, config, as_of)
     without_gaps, offset_gaps = separate_gaps(plan)
     damage = select_damage(without_gaps.findings)
     damage += (it for it in without_gaps.findings if it.effect == "unknown" and it.step)
     if not damage:
         damage += _report_resent_records(view, plan, originals.logs)
+        damage += report_reused_versions(plan, originals.logs)
     gaps = [
         RecordRange((it.topic, it.partition), it.first_offset, it.last_offset, records=0)
         for it in offset_gaps
     ]
-    return Repair(originals, view, plan, damage, _merge_ranges([*gaps, *originals.left_lost]))
+    gaps = _merge_ranges([*gaps, *originals.left_lost])
+    return Repair(originals, view, plan, damage, gaps, [it.entry.path for it in indexes])
 
 
 def _report_resent_records(

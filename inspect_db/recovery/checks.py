@@ -3,8 +3,9 @@
 ``inspect-db bootstrap-check`` and ``inspect-db recover`` run these checks, which are steps 7 and 8
 of the runbook.
 
-The check creates a topic and a group for a test commit, and deletes both at the end. It never
-commits an offset for an existing group, because a committed offset cannot be lowered again.
+``bootstrap-check`` creates a topic and a group for a test commit, and deletes both at the end. It
+never commits an offset for an existing group, because a committed offset cannot be lowered again.
+A recovery makes no test commit. It compares its own commits with the files after the restart.
 
 The *runbook* is the manual procedure for moving data to a new, empty broker. ``Expectations`` are
 the topics and groups that this broker should have, as ``expected.json`` lists them.
@@ -207,6 +208,15 @@ async def commit_and_restart(
         checks.add("restart", problems, "the exact offset and all policies are restored")
     finally:
         await client.delete_topic(created.topic, missing_ok=True)
+
+
+async def check_restart(
+    checks: Checks, client: Client, restart: Restart, topics: Collection[str]
+) -> None:
+    """Check that a restart changes no definition, and leave no test group in the history."""
+    before = await _fetch_definitions(client, topics)
+    await restart()
+    checks.add("restart", await _list_changed_topics(client, before))
 
 
 async def _list_changed_topics(client: Client, before: Mapping[str, TopicDefinition]) -> list[str]:

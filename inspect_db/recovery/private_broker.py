@@ -80,10 +80,6 @@ class PrivateBroker:
             **settings,
             **dict.fromkeys(_DISABLED_TIMERS, _NEVER_MS),
             "log_dir": staging.log_dir,
-            # The final check of the broker creates a test topic with two partitions.
-            "max_topics": settings["max_topics"] + 1,
-            "max_partitions": settings["max_partitions"] + 2,
-            "max_partitions_per_topic": max(settings["max_partitions_per_topic"], 2),
         }
         self.principal = f"recover-{secrets.token_hex(8)}"
         self._token = secrets.token_hex(32)

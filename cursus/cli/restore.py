@@ -5,7 +5,7 @@ compares it with the new broker, and returns a plan: the topics, groups and reco
 module prints the plan, and runs it if the user has passed ``--execute``.
 
 The new broker renumbers the records, so the plan also has translated consumer offsets, called
-positions. The command commits none of them. It writes up to three files for the user to apply::
+positions. The command commits the exact ones, and writes up to three files::
 
     positions.json            each group's last commit, where that is known for certain
     positions-DATE.json       "dated": earlier commits, after which some records are read twice
@@ -33,7 +33,7 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
-from cursus.console.name_lists import join_first, join_with_and
+from cursus.console.name_lists import format_names, join_first, join_with_and
 from cursus.console.progress import counted_stage
 from cursus.console.progress_bar import show_on_terminal
 from cursus.console.shell import quote
@@ -58,6 +58,7 @@ lazy from cursus.formats.recovery.positions import (
 )
 lazy from cursus.formats.topic_pattern import topic_matches
 lazy from cursus.restore import Plan, Progress, RestoreError, execute
+lazy from cursus.restore.commits import commit_exact_positions
 
 #: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
 _EXIT_INCOMPLETE: Final = 3
@@ -79,6 +80,12 @@ _EXIT_INCOMPLETE: Final = 3
 )
 @click.option("--edited", is_flag=True, help="Accept salvaged files that you have edited.")
 @click.option(
+    "--commit-offsets/--no-commit-offsets",
+    default=True,
+    help="Commit the exact consumer offsets, so that the groups continue where they stopped. "
+    "This is the default. Offsets cannot be moved back.",
+)
+@click.option(
     "--positions",
     metavar="FILE",
     help="Write the new consumer offsets to this file. Default: SALVAGE_DIR/positions.json.",
@@ -91,6 +98,7 @@ def restore(
     only_topics: tuple[str, ...],
     expect: str | None,
     edited: bool,
+    commit_offsets: bool,
     positions: str | None,
     target: Target,
     as_json: bool,
@@ -103,8 +111,8 @@ def restore(
     to verify them. It rejects topics that already hold other records. If it is interrupted, run it
     again: no record is stored twice.
 
-    It commits no consumer offsets. Instead, it writes the new offsets of each group to
-    positions.json, for `cursus offset reset --from`.
+    The records get new offsets. The command commits those at which each group continues, if they
+    are exact, and prints the `cursus offset reset --from` for any others.
 
     \b
     Examples:
@@ -149,7 +157,7 @@ def restore(
         for text in printed_notes:
             print_message(text)
         if execute:
-            if not await _try_execute(client, plan):
+            if not await _try_execute(client, plan, commits_offsets=commit_offsets):
                 return EXIT_REFUSED
             if as_json:
                 print_result(_plan_to_json(plan), as_json=True)
@@ -186,7 +194,7 @@ def _count_records(activity: str, totals: Mapping[str, int]) -> Iterator[Progres
         yield advance
 
 
-async def _try_execute(client: Client, plan: Plan) -> bool:
+async def _try_execute(client: Client, plan: Plan, *, commits_offsets: bool) -> bool:
     """Carry out the plan with a progress bar. After an error, print it and return False."""
     partitions = [item for topic in plan.topics for item in topic.partitions]
     # ``log`` is the saved log. The broker already has its records up to ``broker_end_offset``.
@@ -202,6 +210,8 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
     try:
         with _count_records("restoring", totals) as progress:
             await execute(client, plan, progress)
+        if commits_offsets:
+            await commit_exact_positions(client, plan)
     except (CursusError, RestoreError) as error:
         for reason in error.args if isinstance(error, RestoreError) else [error]:
             print_message(f"error: {reason}")
@@ -233,6 +243,7 @@ def _plan_to_json(plan: Plan) -> dict[str, Any]:
     return {
         "topics": _build_topic_rows(plan),
         "access": plan.risks,
+        "committed_groups": sorted({it.group for it in plan.committed_positions if it.offset}),
         "notes": list(map(safe_text, plan.notes)),
         "left_out": list(map(safe_text, plan.left_out)),
     }
@@ -308,11 +319,14 @@ def _write_offset_files(plan: Plan, offsets_file: Path) -> list[str]:
     advice = []
     if plan.positions:
         _write_positions(plan, offsets_file, plan.positions, plan.unreliable_groups)
-        advice += [
-            "No consumer offsets were committed, so the groups would reread all records.",
-            "Check with the team that runs the consumers. Before any consumer starts, run:",
-            _format_reset_command(offsets_file),
-        ]
+        if groups := sorted({item.group for item in plan.positions if item.committed}):
+            advice.append(f"Committed the offsets of {format_names(groups)}.")
+        if groups := sorted({item.group for item in plan.positions if item.is_pending}):
+            advice += [
+                f"Did not commit offsets of {format_names(groups)}, so records would be reread.",
+                "Check with the team that runs the consumers. While those are stopped, run:",
+                _format_reset_command(offsets_file),
+            ]
     elif plan.positions is None:
         advice.append(
             "No positions.json was written, because no reliable consumer offsets were salvaged."

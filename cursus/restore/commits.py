@@ -1,4 +1,4 @@
-"""Commit consumer offsets, for ``cursus offset reset`` and ``inspect-db recover``.
+"""Commit consumer offsets, for ``cursus restore``, ``cursus offset reset`` and a recovery.
 
 The protocol accepts a commit only from a member of the group, so these functions join it.
 """
@@ -10,12 +10,13 @@ from typing import Final
 
 from msgspec import structs
 
-from cursus.client import Client
+from cursus.client import Client, PermissionDenied
 from cursus.client.consumer.commits import Committer
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.subscription import Subscription
 from cursus.client.loop_affinity import cancel_and_wait
 from cursus.restore.plan import Plan
+from cursus.restore.topics import temporary_access
 
 _HEARTBEAT_SECONDS: Final = 3.0
 _LEAVE_SECONDS: Final = 5.0
@@ -57,13 +58,40 @@ async def commit_exact_positions(client: Client, plan: Plan) -> None:
 
     Where a group had read beyond the end of a log, even an exact offset may skip new records.
     """
-    batches: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
+    batches: dict[str, dict[str, dict[int, int]]] = defaultdict(lambda: defaultdict(dict))
     for item in plan.positions or ():
         if item.topic not in plan.topics_committed_past_end:
-            batches[item.group, item.topic][item.partition] = item.offset
-    for (group, topic), offsets in batches.items():
-        await commit_offsets(client, group, topic, offsets)
+            batches[item.topic][item.group][item.partition] = item.offset
+    done = set()
+    for topic in (it.definition for it in plan.topics if it.definition.name in batches):
+        async with temporary_access(client, topic):
+            for group, offsets in batches[topic.name].items():
+                if obstacle := await _advance_group(client, group, topic.name, offsets):
+                    plan.left_out.append(f"the offsets of group {group}, because {obstacle}")
+                else:
+                    done.add((group, topic.name))
     plan.positions = plan.positions and [
-        structs.replace(it, committed=it.offset) if (it.group, it.topic) in batches else it
+        structs.replace(it, committed=it.offset) if (it.group, it.topic) in done else it
         for it in plan.positions
     ]
+
+
+async def _advance_group(
+    client: Client, group: str, topic: str, offsets: Mapping[int, int]
+) -> str | None:
+    """Bring a group to at least these offsets, or return why that is impossible.
+
+    The group can be further on if an earlier run has committed them.
+    """
+    try:
+        status = await client.group(group)
+        if max(offsets) >= status.partition_count:
+            return f"it does not read all partitions of {topic}"
+        current = {it: await client.committed(group, topic, it) for it in offsets}
+        if status.members:
+            return "it has members" if any(current[it] < offsets[it] for it in offsets) else None
+        if pending := {it: offset for it, offset in offsets.items() if current[it] <= offset}:
+            await commit_offsets(client, group, topic, pending)
+    except PermissionDenied as error:
+        return f"this client may not commit them: {error.message}"
+    return None

@@ -484,9 +484,15 @@ class Salvage:
             try:
                 if not path.is_file():
                     raise ValueError("it is not a regular file")
-                return salvage_report.decode(read_limited(path))
+                report = salvage_report.decode(read_limited(path))
             except ValueError as error:
                 raise RestoreError(f"{path}: {error}") from None
+            if report.only_left_out:
+                raise RestoreError(
+                    f"{directory} has only the records that a rebuilt log directory lacks. To save "
+                    "all records for a restore, run `inspect-db salvage LOG_DIR -o SALVAGE_DIR`"
+                )
+            return report
         # After a broker has run on a backup, it has a lock file and is an ordinary log directory.
         if layout.CHECKSUM_LIST in names and layout.LOG_DIR_LOCK not in names:
             backup = quote(str(directory))

@@ -42,7 +42,8 @@ def restore_to_new_broker(salvage_dir, cursus, tmp_path, monkeypatch):
         orders.write_bytes(b"".join(orders.read_bytes().splitlines(keepends=True)[lost:]))
         with RunningBroker(tmp_path / f"{name}-logs", log_segment_bytes=1024) as broker:
             monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
-            assert cursus("restore", name, "--edited", "--execute").status == 0
+            words = ("--edited", "--execute", "--no-commit-offsets")
+            assert cursus("restore", name, *words).status == 0
             with sync.Client(address) as client:
                 yield client, broker
 
@@ -195,7 +196,8 @@ def test_each_login_moves_its_own_topic(cursus, salvage_dir, tmp_path, monkeypat
         monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
         monkeypatch.setenv("CURSUS_PRINCIPAL", "ann")
         monkeypatch.setenv("CURSUS_TOKEN", "secret")
-        assert cursus("restore", str(salvage_dir), "--positions", file, "--execute").status == 0
+        words = ("--positions", file, "--execute", "--no-commit-offsets")
+        assert cursus("restore", str(salvage_dir), *words).status == 0
         with sync.Client(address, principal="eve", token="secret") as client:
             client.alter_topic("audit", auth_policy="acl", read_acl=["eve"])
             client.alter_topic("orders", auth_policy="acl", read_acl=["ann"])

@@ -9,6 +9,7 @@ import signal
 import numpy as np
 import pytest
 from server.running import RunningBroker
+from support.running_applications import bare_member
 from support.sync_watch import SyncWatch
 
 from cursus import restore
@@ -16,10 +17,10 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
 from cursus.client.batches import make_text_column
 from cursus.formats.record import Record
-from cursus.restore import records
+from cursus.restore import commits, records
 from inspect_db.cli.program import run as inspect
 from inspect_db.cli.program import run as inspect_db
-from inspect_db.salvage import DirectorySalvage, salvage
+from inspect_db.salvage import DirectorySalvage, salvage, salvage_with_report
 
 ORDERS = [(b"a", b"one"), (b"", b""), (b"\xff k", b" \x00\xff\n"), (b"a", b"four"), (b"b", b"five")]
 EVENTS = [(b"x", 1), (b"y", 1), (b"x", 2), (b"y", 2), (b"x", 3)]
@@ -90,7 +91,7 @@ def test_the_plan_changes_nothing(cursus, client, saved):
     assert not (saved / "positions.json").exists()
 
 
-def test_everything_arrives_once_and_no_offset_is_set(cursus, client, saved, tmp_path):
+def test_everything_arrives_once_and_the_groups_continue(cursus, client, saved, tmp_path):
     for _ in range(2):
         found = cursus("restore", str(saved), "--execute")
         assert found.status == 0, found.err
@@ -110,15 +111,51 @@ def test_everything_arrives_once_and_no_offset_is_set(cursus, client, saved, tmp
         "mail": "orders",
         "watch": "*r*s",
     }
-    assert client.committed("mail", "orders", 0) == 0
-    salvage(str(tmp_path / "logs"), str(tmp_path / "again"))
+    assert 'Committed the offsets of "auditor", "mail", "watch".' in found.err
+    assert "offset reset" not in found.err
+    again = salvage_with_report(str(tmp_path / "logs"), str(tmp_path / "again"))
+    assert {it.group: it.offsets for it in again.groups} == {
+        "auditor": {"audit": {0: 1}},
+        "default-group": {},
+        "mail": {"orders": {0: 3}},
+        "watch": {"carts": {0: 2}, "orders": {0: 5}},
+    }
     for name in ("audit-0.jsonl", "carts-0.jsonl", "snapshots/carts-0.jsonl"):
         assert (tmp_path / "again" / name).read_bytes() == (saved / name).read_bytes()
 
 
+def test_a_rerun_commits_the_rest_and_leaves_running_groups_alone(
+    cursus, client, saved, monkeypatch
+):
+    commit_offsets = commits.commit_offsets
+
+    async def fail_for_watch(connection, group, *more):
+        if group == "watch":
+            raise restore.RestoreError("the connection is lost")
+        await commit_offsets(connection, group, *more)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(commits, "commit_offsets", fail_for_watch)
+        assert cursus("restore", str(saved), "--execute").status == 1
+    assert cursus("consume", "orders", "--group=mail", "--until=end", "--commit").out == (
+        b"four\nfive\n"
+    )
+    with bare_member(client, "orders", "watch"), bare_member(client, "orders", "mail"):
+        found = cursus("restore", str(saved), "--execute")
+    assert found.status == 3
+    assert "left out: the offsets of group watch, because it has members" in found.err
+    assert 'Did not commit offsets of "watch", so' in found.err
+    assert cursus("restore", str(saved), "--execute").status == 0
+    # A script may still apply the file, although a group has gone on.
+    file = str(saved / "positions.json")
+    assert cursus("offset", "reset", "--from", file, "--topic=orders", "--execute").status == 0
+    assert [client.committed(group, "orders", 0) for group in ("mail", "watch")] == [5, 5]
+    assert client.topic("audit").read_acl == ("eve",)
+
+
 def test_positions_follow_the_records_and_are_applied_on_request(cursus, client, saved):
     edit(saved / "orders-0.jsonl", lambda lines: lines[2:])
-    assert cursus("restore", str(saved), "--execute", "--edited").status == 0
+    assert cursus("restore", str(saved), "--execute", "--edited", "--no-commit-offsets").status == 0
     file = str(saved / "positions.json")
     assert cursus("offset", "reset", "--from", file).status == 1
     assert (
@@ -159,7 +196,7 @@ def test_the_positions_can_go_to_a_folder_that_cannot_be_listed(cursus, broker, 
 
 
 def test_a_group_on_a_pattern_needs_a_topic(cursus, client, saved):
-    cursus("restore", str(saved), "--execute")
+    cursus("restore", str(saved), "--execute", "--no-commit-offsets")
     found = cursus("offset", "reset", "watch", "--to", "4", "--execute")
     assert (found.status, "--topic: carts, orders" in found.err) == (2, True)
     assert cursus("offset", "reset", "mail", "--to", "4", "--topic", "carts").status == 1

@@ -14,6 +14,8 @@ tells it which topics and groups to create, and tells the operator what was lost
     doubtful-snapshots/TOPIC-N.jsonl
     replaced/TOPIC-N.jsonl        records of the directory whose place a copy has taken
     differing/TOPIC-N.jsonl       records of a backup that differ, and that were not chosen
+    held-back/TOPIC-N.jsonl       only beside a rebuild: the events that follow a lost one
+    held-back-snapshots/TOPIC-N.jsonl
 
 A file of records exists only if it has lines. Releases that wrote no report wrote the same files.
 
@@ -41,6 +43,8 @@ from cursus.formats.metadata.manifest import Policy, TopicDefinition
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, IncompleteTransaction
 
 FILE_NAME: Final = "salvage.json"
+HELD_BACK: Final = "held-back"
+HELD_BACK_SNAPSHOTS: Final = "held-back-snapshots"
 #: The producer ID of all restored records.
 RESTORE_PRODUCER: Final = "restore"
 #: What every restore leaves out if a later release wrote the storage.
@@ -374,6 +378,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
     #: A stored report may lack the field. It is then ``None``, which means unknown.
     passed_records: tuple[PassedRange, ...] | None = None
+    #: The salvage lies beside a rebuilt directory. It counts the records and snapshots that this
+    #: directory has, but has no files of them.
+    only_left_out: bool = False
 
     @property
     def differences(self) -> tuple[Difference, ...]:

@@ -83,7 +83,9 @@ def _build_commands(target: Target) -> _Commands:
         # Damaged storage is seldom complete. The archive keeps what salvage cannot read.
         salvage = f"inspect-db salvage {log_dir}{backup_options} -o {salvage_dir}"
         save.append(f"{{ {salvage}{_ACCEPT_INCOMPLETE}; }}")
-        restore = [f"cursus restore {salvage_dir}{broker} --expect {expect} --execute"]
+        # The runbook's check demands empty offsets, so a later step commits them.
+        later = " --no-commit-offsets" if target.has_consumer_offsets else ""
+        restore = [f"cursus restore {salvage_dir}{broker} --expect {expect}{later} --execute"]
     else:
         restore = [
             f"cursus topic create{broker} --from {expect}",

@@ -101,5 +101,9 @@ def test_a_new_broker_serves_what_the_old_one_did(name, cursus, tmp_path, monkey
             store = sync.EventStore(client, "carts")
             assert {key: store.version(key) for key in versions} == versions
             assert {key: store.snapshot(key) for key in versions} == snapshots
+
+            assert not any(client.committed(*at) for at in places)
+            moved = cursus("offset", "reset", "--from", "logs-saved/positions.json", "--execute")
+            assert moved.status == 0, moved.err
             read = {at: sum(offset < committed[at] for offset in logs[at[1:]]) for at in places}
             assert {at: client.committed(*at) for at in places} == read

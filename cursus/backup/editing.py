@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
+from cursus.host.access import Account
 from cursus.storage.disk.durable import (
     FileSystem,
     WritableFile,
@@ -25,17 +26,26 @@ class EditError(Exception):
 
 
 @contextmanager
+def lock_for_owner(log_dir: str, owner: Account | None) -> Iterator[None]:
+    """Keep brokers out of a directory. Raises ``StorageLockedError`` and ``OSError``."""
+    with lock_log_directory(log_dir) as lock:
+        # The broker could not open a lock file of root, which a killed run may have left too.
+        if owner is not None and os.geteuid() == 0 and os.lstat(lock.path).st_uid == 0:
+            os.lchown(lock.path, owner.uid, owner.gid)
+        yield
+
+
+@contextmanager
 def lock_and_open(log_dir: str, owner: os.stat_result) -> Iterator[LogDirectory]:
-    """Keep brokers out of a directory, one of whose files has the status ``owner``.
+    """Lock and list a directory, one of whose files has the status ``owner``.
 
     Raises ``StorageLockedError``, ``LogDirectoryError`` and ``OSError``.
     """
-    had_lock = os.path.lexists(os.path.join(log_dir, layout.LOG_DIR_LOCK))
-    with lock_log_directory(log_dir) as lock:
-        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
-            os.lchown(lock.path, owner.st_uid, owner.st_gid)
-        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
-            yield evidence
+    with (
+        lock_for_owner(log_dir, Account.from_stat(owner)),
+        LogDirectory.at(log_dir, holds_lock=True) as evidence,
+    ):
+        yield evidence
 
 
 def locate_temporary(path: str) -> str:

@@ -419,7 +419,7 @@ def _describe_retention(
 ) -> Iterator[str]:
     """Yield the records that retention would delete soon after the broker starts."""
     config = replacement.config or DEFAULTS
-    expiring = retention_forecast.count_expiring(new, replacement.source_entries, config, now_ns)
+    expiring = retention_forecast.count_expiring(new, replacement.source_times, config, now_ns)
     # Round up to whole seconds.
     seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
     span = (

@@ -222,6 +222,14 @@ def copy_file(
         raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
 
 
+def try_link(disk: Durable, path: str, target: str) -> bool:
+    """Give a file a second name. Return False if the file systems do not allow that."""
+    with _ignore_errnos(errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP, errno.ENOSYS):
+        disk.link(path, target)
+        return True
+    return False
+
+
 def make_folders(disk: Durable, root: str, paths: list[str], attributes: Attributes[str]) -> None:
     """Create the missing directories below ``root``, and sync them.
 

@@ -33,7 +33,7 @@ TASKS: Final = {
     },
     "Backup and repair": {
         "backup": "Back up a log directory, even while its broker runs.",
-        "repair": "Put the originals of damaged records back from a copy.",
+        "repair": "Repair a damaged log directory, and keep its offsets.",
         "replace": "Restore a backup, or install a recovered log directory.",
         "keep-record": "Let the broker serve a corrupt record as it is.",
     },

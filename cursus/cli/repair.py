@@ -1,150 +1,194 @@
-"""``cursus repair``: put the original records of damaged logs back from copies."""
+"""``cursus repair``: repair a damaged log directory, and keep its offsets."""
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 import click
 
 from cursus.backup.editing import EditError
-from cursus.backup.repair import report
-from cursus.backup.repair.run import NEEDS_ARCHIVE, Request, run_repair
+from cursus.backup.repair.request import Request
+from cursus.backup.repair.run import Outcome, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
 from cursus.cli.help_layout import Command
-from cursus.cli.output import print_error, print_message, print_sentences
+from cursus.cli.output import print_error, print_message, print_wrapped
+from cursus.console import terminal
 from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.repair_messages import InspectorError
 from cursus.replay.startup_config import STARTUP_KEYS
 from cursus.settings.load import load_to_predict
-from cursus.settings.table import ConfigError
+from cursus.settings.table import DEFAULTS, RETENTION_KEYS, SETTINGS, ConfigError
 from cursus.storage.disk.locks import StorageLockedError
 
-_FAILED, _GAPS_REMAIN = 1, 3
 _AFTER_INTERRUPTION: Final = (
-    "Each log is either as it was or whole. Run the command again before you start the broker."
+    "No data is lost. Run the same command again before you start the broker."
+)
+_USED_KEYS: Final = (
+    *STARTUP_KEYS,
+    *RETENTION_KEYS,
+    "storage_min_free_bytes",
+    "storage_min_free_percent",
 )
 
 
 @click.command(cls=Command)
+@click.option(
+    "--config",
+    metavar="FILE",
+    help="The broker's configuration file, which names the log directory and the backups. "
+    "Default: $CONFIG_PATH.",
+)
 @click.option("--log-dir", metavar="DIR", help="The broker's log directory.")
 @click.option(
     "--from",
     "sources",
     multiple=True,
     metavar="COPY",
-    help="A backup, a series of backups or a live copy. Can be repeated.",
+    help="Also use this backup, archive, series or live copy. Can be repeated.",
 )
 @click.option(
-    "--archive", metavar="ARCHIVE", help="The directory for the damaged logs. --execute needs it."
+    "--no-backups",
+    is_flag=True,
+    help="Do not use the series and the live copy that the configuration names.",
 )
 @click.option(
-    "--config",
-    metavar="FILE",
-    help="The broker's configuration file. Its log_dir and backup_series_dir are the defaults of "
-    "--log-dir and --from.",
+    "--same-topic",
+    "same_topics",
+    metavar="TOPIC",
+    multiple=True,
+    help="Use the copies for TOPIC even if the files cannot rule out that it was deleted and "
+    "created again. If it was, deleted records come back. Can be repeated.",
+)
+@click.option(
+    "--archive",
+    metavar="ARCHIVE",
+    help="The directory for the damaged files. By default, the command chooses and prints one.",
 )
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
 )
-@click.option(
-    "--accept-loss",
-    is_flag=True,
-    help="Give up the lost records before the start of each log, which ends their alarm. It "
-    "refuses if a recovery can take them from one of the copies.",
-)
+@click.option("--accept-loss", is_flag=True, help="Continue even if something would be lost.")
 def repair(
+    config: str | None,
     log_dir: str | None,
     sources: Sequence[str],
+    no_backups: bool,
+    same_topics: Sequence[str],
     archive: str | None,
-    config: str | None,
     execute: bool,
     accept_loss: bool,
 ) -> None:
-    """Put the originals of damaged records back from a copy, and keep all offsets.
+    """Repair a damaged log directory, and keep all offsets.
 
-    The command replaces a corrupt or lost record only if the copy matches the checksum that DIR has
-    for that offset. It changes nothing unless it can repair all damage, apart from gaps in the
-    offsets. Without --execute, the broker can keep running. With --execute, stop the broker first,
-    and run the command as the broker's account or as root.
+    The command puts damaged records back from the backups and the live copy. If that does not cure
+    everything, it rebuilds the directory: each offset then names the same record as before, or
+    nothing. The damaged files go to an archive. If anything would be lost, the command lists it,
+    and changes nothing without --accept-loss.
+
+    Without --execute, the broker can keep running. With --execute, stop the broker first, and run
+    the command as the broker's account or as root. If it is interrupted, run it again to finish.
 
     \b
     Examples:
       cursus repair --config /etc/cursus/cursus.yaml
-      cursus repair --log-dir /var/lib/cursus --from /var/backups/cursus \\
-          --archive /var/backups/cursus/damaged --execute
-
-    If the command is interrupted, run it again to finish.
+      cursus repair --config /etc/cursus/cursus.yaml --execute
+      cursus repair --log-dir /var/lib/cursus --from /mnt/monday --execute
 
     \b
     Exit codes:
       0  The directory is repaired, can be repaired, or needs no repair.
-      3  The same, but gaps remain. The output names them.
+      3  Something would be lost, so nothing was changed.
       1  No repair is possible, or the command has failed.
     """
-    request = _build_request(log_dir, sources, archive, config, execute, accept_loss)
+    config, settings, log_dir, series = _find_broker(config, log_dir, no_backups=no_backups)
+    request = Request(
+        log_dir, sources, archive, execute, config, settings, accept_loss, series, no_backups,
+        same_topics,
+    )  # fmt: skip
     show_on_terminal()
     try:
-        result = run_repair(request)
+        outcome = run_repair(request, _print_line)
     except StorageLockedError:
-        _fail(f"a broker or another command is using {request.log_dir}. Stop it first")
-    except (EditError, ReplaceError, LogDirectoryError) as error:
-        _fail(str(error))
+        _fail(f"a broker or another command is using {log_dir}. Stop it first")
+    except (EditError, ReplaceError, InspectorError, LogDirectoryError) as error:
+        is_midway = execute and isinstance(error.__cause__, OSError)
+        _fail(f"{error}. {_AFTER_INTERRUPTION}" if is_midway else str(error))
     except OSError as error:
-        is_midway = execute and os.path.isdir(request.log_dir)
-        text = describe_os_error(error, request.log_dir)
+        is_midway = execute and os.path.isdir(log_dir)
+        text = describe_os_error(error, log_dir)
         _fail(f"{text}. {_AFTER_INTERRUPTION}" if is_midway else text)
     except KeyboardInterrupt:
         if execute:
             print_message(_AFTER_INTERRUPTION)
         raise
-    for problem in result.unreadable_copies:
-        print_message(f"warning: a copy was not searched: {problem}")
-    if result.repair.damage or result.repair.originals.unmatched:
-        print_sentences(report.format_refusal(request, result))
-        sys.exit(_FAILED)
-    print_sentences(report.format_result(request, result))
-    if result.gaps:
-        sys.exit(_GAPS_REMAIN)
+    if outcome is not Outcome.GOOD:
+        sys.exit(outcome.value)
+
+
+def _print_line(line: str) -> None:
+    with suppress(OSError):  # a repair must come to its end even if its terminal has gone
+        if isinstance(line, terminal.Command):
+            click.echo(line)
+        else:
+            print_wrapped(line)
 
 
 def _fail(text: str, *items: str) -> NoReturn:
     print_error(text, *items)
-    sys.exit(_FAILED)
+    sys.exit(Outcome.IMPOSSIBLE.value)
 
 
-def _build_request(
-    log_dir: str | None,
-    sources: Sequence[str],
-    archive: str | None,
-    config: str | None,
-    execute: bool,
-    accept_loss: bool,
-) -> Request:
-    """Take the paths that the user has left out from the configuration file."""
-    if execute and archive is None and not accept_loss:
-        raise click.UsageError(NEEDS_ARCHIVE)
-    settings: dict[str, Any] = {}
-    uses_series = accept_loss or not sources  # nobody may give up unawares what the series has
-    if config is not None:
-        uses = [*STARTUP_KEYS, "storage_min_free_bytes", "storage_min_free_percent"]
-        if log_dir is None:
-            uses.append("log_dir")
-        if uses_series:
-            uses.append("backup_series_dir")
-        try:
-            loaded = load_to_predict(config, uses=uses)
-        except ConfigError as error:
-            _fail(*error.args)
-        for warning in loaded.warnings:
-            print_message(f"warning: {warning}")
-        settings, config = dict(loaded.explicit), os.path.abspath(config)
-    log_dir = settings.get("log_dir") if log_dir is None else log_dir
-    if uses_series and (series := settings.get("backup_series_dir")):
-        sources = list(dict.fromkeys([*sources, series]))
+def _find_broker(
+    config: str | None, log_dir: str | None, *, no_backups: bool
+) -> tuple[str | None, Mapping[str, Any], str, str | None]:
+    """Return the configuration file, its settings, the log directory and the series."""
+    file = config if config is not None else os.environ.get("CONFIG_PATH") or None
+    uses = [*_USED_KEYS, *([] if log_dir else ["log_dir"])]
+    uses += [] if no_backups else ["backup_series_dir"]
+    settings = _load_settings(file and os.path.expanduser(file), uses)
+    # The image sets these two variables, and has no file.
+    named = [it for it in (settings.get("log_dir"), _read_variable("log_dir")) if it]
+    series = _read_variable("backup_series_dir") or settings.get("backup_series_dir")
     if log_dir is None:
-        raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
-    if not (sources or accept_loss):
-        raise click.UsageError("pass --from, or a --config that sets backup_series_dir")
-    return Request(log_dir, sources, archive, execute, config, settings, accept_loss)
+        if not named:
+            raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
+        if not _is_same_directory(named[0], named[-1]):
+            raise click.UsageError("log_dir and $LOG_DIR name two directories, so pass --log-dir")
+        log_dir = named[0]
+    elif not any(_is_same_directory(log_dir, it) for it in named or [DEFAULTS.log_dir]):
+        if config is None:  # the variables are of another broker
+            return None, {}, log_dir, None
+        if series and not no_backups:
+            print_message(f"note: {series} is not used, because log_dir is another directory")
+        series = None
+    file = file and os.path.abspath(os.path.expanduser(file))
+    return file, settings, log_dir, os.path.realpath(series) if series and not no_backups else None
+
+
+def _load_settings(file: str | None, uses: Sequence[str]) -> Mapping[str, Any]:
+    try:
+        loaded = load_to_predict(file, uses=uses)
+    except ConfigError as error:
+        _fail(*error.args)
+    for warning in loaded.warnings:
+        print_message(f"warning: {warning}")
+    return dict(loaded.explicit)
+
+
+def _read_variable(key: str) -> str | None:
+    """Return a path from the environment, as a broker reads it."""
+    name = SETTINGS[key].variable
+    if not (text := os.environ.get(name, "")).strip():
+        return None
+    return str(load_to_predict(None, {name: text}).explicit[key])
+
+
+def _is_same_directory(path: str, other: str) -> bool:
+    try:  # a second mount gives a directory another name
+        return os.path.samefile(path, other)
+    except OSError:
+        return os.path.realpath(path) == os.path.realpath(other)

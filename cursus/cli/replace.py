@@ -3,12 +3,12 @@
 import os
 import sys
 import time
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NoReturn
 
 import click
 
-from cursus.backup import replace_plan
+from cursus.backup import replace_plan, retention_forecast
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
 from cursus.cli.help_layout import Command
@@ -24,6 +24,7 @@ from cursus.settings.load import load_to_predict
 from cursus.settings.table import RETENTION_KEYS, Config, ConfigError
 
 _FAILED: Final = 1
+_NEEDS_CONSENT: Final = 3
 
 
 @click.command(cls=Command)
@@ -52,6 +53,11 @@ _FAILED: Final = 1
 @click.option(
     "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
 )
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Continue even if retention would at once delete records that a group has not read.",
+)
 @excludes("--archive-only", "--with", advice="--archive-only changes nothing in DIR")
 def replace(
     log_dir: str,
@@ -61,6 +67,7 @@ def replace(
     archive_only: bool,
     delete_later_release: bool,
     execute: bool,
+    accept_loss: bool,
 ) -> None:
     """Restore a backup, or install a directory that `inspect-db recover` built.
 
@@ -79,6 +86,8 @@ def replace(
 
     If the command is interrupted, run it again to finish. No broker will start on a mixture of old
     and new files.
+
+    The exit code is 3 if the command needs --accept-loss. It has then changed nothing.
     """
     show_on_terminal()
     started_job = None
@@ -95,6 +104,8 @@ def replace(
         ) as job:
             done_by_earlier_run = job.stage == "done"
             plan = [] if done_by_earlier_run else _describe_plan(job, executing=execute)
+            if not accept_loss and (unread := job.find_unread(time.time_ns())):
+                _stop_before_loss(job, unread, delete_later_release=delete_later_release)
             if execute:
                 _print_plan(plan)
                 started_job = job
@@ -163,6 +174,21 @@ def _describe_plan(job: Replacement, *, executing: bool) -> list[str]:
         *replace_plan.describe_steps(job, executing=executing),
         *replace_plan.describe_consequences(job, time.time_ns(), executing=executing),
     ]
+
+
+def _stop_before_loss(
+    job: Replacement, unread: Sequence[retention_forecast.Unread], *, delete_later_release: bool
+) -> NoReturn:
+    command = job.paths.format_command(job.paths.log_dir, job.config_file)
+    command += " --delete-later-release" if delete_later_release else ""
+    _print_plan(
+        [
+            *_describe_plan(job, executing=False),
+            *retention_forecast.describe_unread(unread, has_config=job.config is not None),
+            f"Nothing was changed. To accept the loss, run: {command} --accept-loss",
+        ]
+    )
+    sys.exit(_NEEDS_CONSENT)
 
 
 def _print_plan(plan: Iterable[str]) -> None:

@@ -75,6 +75,19 @@ def keeps_offsets(new_dir: str) -> bool:
     return False
 
 
+def is_current(new_dir: str, evidence: Evidence) -> bool:
+    """Was ``new_dir`` recovered from this log directory as it is now?"""
+    return read_source(new_dir) == evidence.log_dir and not is_outdated(new_dir, evidence)
+
+
+def read_source(new_dir: str) -> str | None:
+    """Return the resolved path of the directory from which ``new_dir`` was recovered."""
+    with suppress(*_REPORT_ERRORS):
+        path, _ = _read_report(new_dir)["source_state"]
+        return str(path)
+    return None
+
+
 def read_access_risks(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
     """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report.
 

@@ -11,11 +11,13 @@ import time
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
 from cursus import layout
+from cursus.backup.repair import inspector
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
@@ -24,6 +26,7 @@ from cursus.cli.main import main
 from cursus.formats.record import Record
 from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log_settings import LogSettings
+from inspect_db.recovery.repair_child import open_inspector
 
 FIRST, SECOND, ACTIVE = (Path("log/orders", layout.segment_log(0, base)) for base in (0, 10, 20))
 WHOLE = "--log-dir log --from fresh --archive archive --execute"
@@ -117,9 +120,15 @@ def read_bytes(root):
     return {name: content for name, (content, _, _) in read_files(root).items()}
 
 
+def without_child():
+    """Run the inspector in this process, which saves its start and lets patches reach it."""
+    return patch.object(inspector, "start_inspector", open_inspector)
+
+
 def repair(words=WHOLE):
     """Return the exit code, and the output on one line with relative paths."""
-    result = CliRunner().invoke(main, ["repair", *words.split()], catch_exceptions=False)
+    with without_child():
+        result = CliRunner().invoke(main, ["repair", *words.split()], catch_exceptions=False)
     return result.exit_code, " ".join(result.output.split()).replace(f"{os.getcwd()}/", "")
 
 

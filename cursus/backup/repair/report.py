@@ -1,151 +1,144 @@
-"""Format what ``cursus repair`` prints. The caller escapes each line."""
+"""Word what ``cursus repair`` prints. The caller escapes each line.
+
+The lines about what a rebuild loses come from the inspector, which also writes them to its report.
+"""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from cursus.backup.repair.run import Request, Result
-from cursus.console.name_lists import join_first
+from cursus.backup import replace_plan
+from cursus.backup.repair.in_place import PutBack
+from cursus.backup.repair.places import RebuildFolder
+from cursus.backup.repair.request import Request
+from cursus.backup.replace import Replacement
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
-from cursus.evidence.fs.identity import is_inside
+from cursus.evidence import recovery_report
 from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import warn_of_passed_records
 from cursus.evidence.repair.plan import AFTER_BAD_BLOCKS
-from cursus.replay.checks.repeated_records import RECORDS_REPEATED
-from cursus.replay.verdict_text import format_location
+from cursus.evidence.repair_messages import Decision
+from cursus.evidence.restores import read_restore_history
+from cursus.formats.recovery import restore_history
+from cursus.host import mounts
 
 _MAX_ROWS: Final = 20
-_MAX_FINDINGS: Final = 3
 
 
-def format_refusal(request: Request, result: Result) -> Iterator[str]:
-    """Yield why no repair is possible, and where to go on."""
-    repair = result.repair
-    if repair.plan.release.age == "later":
+# -- no repair ---------------------------------------------------------------------------
+
+
+def describe_healthy(request: Request, decision: Decision) -> Iterator[str]:
+    """Yield the result for a directory that needs no command."""
+    yield f"NOTHING TO REPAIR: the startup check finds no damage in {request.log_dir}."
+    # A run that was killed just before its end has not printed its result.
+    for _, last in list(restore_history.decode(read_restore_history(request.log_dir)))[-1:]:
+        if last.kind == "rebuild" and last.source:
+            path = recovery_report.text_report_path(last.source)
+            yield f"The report of its last rebuild is {path}."
+    yield from _mention_copies(decision)
+
+
+def describe_refusal(request: Request, decision: Decision) -> Iterator[str]:
+    """Yield the headline for a directory that this command cannot cure."""
+    if decision.remedy == "recover":
         yield (
-            f"NOT REPAIRED: a later release of Cursus wrote {request.log_dir} "
-            f"({repair.plan.release.formats[0]}), and this command cannot check such formats."
-        )
-    elif unmatched := repair.originals.unmatched:
-        yield (
-            "NOT REPAIRED: the checksums may belong to other logs, so they prove nothing: "
-            f"{join_first(unmatched)}."
+            f"NOT REPAIRED: the offsets of {request.log_dir} cannot be kept, because it has the "
+            "formats of another release, or no copy has its manifest. Use `inspect-db recover`, "
+            "which gives the records new offsets."
         )
     else:
-        yield f"NOT REPAIRED: {request.log_dir} would still be damaged."
-        for item in repair.damage[:_MAX_FINDINGS]:
-            yield f"  {format_location(item, length=False)}: {item.message.removesuffix('.')}."
-        if (more := len(repair.damage) - _MAX_FINDINGS) > 0:
-            yield f"  … and {more:,} more"
-        if without_copy := repair.originals.without_copy:
-            searched = format_quantity(len(result.copies), "copy", "copies")
-            yield f"These records are in no copy ({searched} searched):"
-            yield from _list_rows(without_copy)
-            series = request.settings.get("backup_series_dir")
-            if series and not any(is_inside(series, it) for it in request.sources):
-                yield f"To search your series too, first add: --from {quote(series)}"
-        elif any(item.code == RECORDS_REPEATED for item in repair.damage):
-            yield "A repair keeps all offsets, so only a recovery can leave out repeated records."
-        else:
-            yield "A repair cures only records that have checksums, and no other files than logs."
-    verdict = _format_verdict(request, result)
-    yield f"Nothing was changed. For the steps of a recovery, run: {verdict}"
+        yield f"NOT REPAIRED: {request.log_dir} needs steps that this command does not take."
 
 
-def format_result(request: Request, result: Result) -> Iterator[str]:
-    """Yield what was repaired or would be, what stays missing, and what to do next."""
-    repair, is_done = result.repair, request.execute
-    logs = repair.originals.logs
-    ranges = [item for log in logs for item in log.ranges]
-    yield _format_headline(request, result, ranges)
-    yield from _list_rows(ranges)
-    if is_done and any(log.had_file for log in logs):
-        yield f"The archive {request.archive} has the logs as they were."
-    if result.accepted:
-        yield f"These lost offsets {'now raise' if is_done else 'would raise'} no more alarms:"
-        yield from _list_rows(result.accepted)
-        yield "A backup may still have their records. To keep them, move it out of its series."
-    if result.gaps:
-        yield "These offsets stay missing:"
-        yield from _list_rows(result.gaps)
-        yield from _advise_on_gaps(request, result)
-    elif request.sources and not (logs or result.accepted):
-        yield f"To compare it with the copies, run: {_format_verdict(request, result)}"
-    if not (logs or result.accepted):
-        return
+def refer_to_verdict(decision: Decision) -> Iterator[str]:
+    """Yield the last line of a refusal."""
+    yield f"Nothing was changed. For the whole verdict, run `{decision.verdict_command}`."
+
+
+def describe_unfinished(request: Request) -> Iterator[str]:
+    """Yield the plan for a directory in which an earlier run was interrupted."""
+    yield f"CAN BE REPAIRED: an earlier run has begun to install the rebuilt {request.log_dir}."
+    yield f"No broker starts until you finish it: {request.format_command(accept_loss=False)}"
+
+
+# -- a loss ------------------------------------------------------------------------------
+
+
+def announce_loss(request: Request) -> Iterator[str]:
+    """Yield the headline of a run that stops because of a loss."""
+    yield f"NEEDS --accept-loss: a repair of {request.log_dir} would lose what is listed below."
+
+
+def ask_for_consent(request: Request, decision: Decision, plan: Iterable[str]) -> Iterator[str]:
+    """Yield the operator's choices, below the list of losses."""
+    yield from plan
+    yield "Nothing was changed. If you have another copy, add it with --from."
+    stop = "stop the broker, and " if decision.plan.in_use else ""
+    yield f"To accept the loss, {stop}run: {request.format_command(accept_loss=True)}"
+
+
+# -- a repair in place -------------------------------------------------------------------
+
+
+def announce_put_back(request: Request, found: PutBack) -> Iterator[str]:
+    """Yield the headline and the records, for a run that has not stopped."""
+    if not found.repair.originals.logs:
+        headline = "LOSS ACCEPTED" if request.execute else "LOSS CAN BE ACCEPTED"
+        yield f"{headline}: no record comes back into {request.log_dir}, and all offsets stay."
+    elif request.execute:
+        yield f"REPAIRED: put {_count_put_back(request, found)}. All offsets are as they were."
+    else:
+        what = _count_put_back(request, found)
+        yield f"CAN BE REPAIRED: a repair would put {what}. All offsets would stay."
+    yield from _list_rows(_list_ranges(found))
+
+
+def describe_put_back(request: Request, found: PutBack) -> Iterator[str]:
+    """Yield what a run that stops would have done."""
+    if found.repair.originals.logs:
+        yield f"The repair would put {_count_put_back(request, found)}:"
+        yield from _list_rows(_list_ranges(found))
+
+
+def list_lost_starts(found: PutBack) -> Iterator[str]:
+    """Yield the loss of a repair in place."""
+    if found.lost_starts:
+        yield "These offsets at the start of a log are lost:"
+        yield from _list_rows(found.lost_starts)
+
+
+def advise_on_put_back(
+    request: Request, decision: Decision, found: PutBack, archive: str
+) -> Iterator[str]:
+    """Yield where the damaged logs are, and the warnings."""
+    repair, verdict = found.repair, f"`{decision.verdict_command}`"
+    if found.archives_logs:
+        yield f"The archive {archive} {'has' if request.execute else 'would get'} the damaged logs."
+        yield from _warn_of_volatile_disk(archive, request.log_dir)
     for warning in repair.warn_of_unproven_ends():
-        verdict = _format_verdict(request, result)
-        yield f"{warning} A copy may have them, so before you start the broker, run: {verdict}"
-    yield from warn_of_passed_records(result.passed)
-    if unchecked := sum(repair.get_scan(log).unchecked_records for log in logs):
+        yield f"{warning} A copy may have them, so before you start the broker, run {verdict}."
+    yield from warn_of_passed_records(found.passed)
+    if unchecked := sum(repair.get_scan(log).unchecked_records for log in repair.originals.logs):
         yield (
-            f"These logs also have {format_quantity(unchecked, 'record')} without a checksum, "
-            "in which the same damage would go unnoticed. To compare them with the copies, run: "
-            f"{_format_verdict(request, result)}"
+            f"These logs also have {format_quantity(unchecked, 'record')} without a checksum, in "
+            f"which the same damage would go unnoticed. To compare them with copies, run {verdict}."
         )
-    for path in result.stuck_copies:
-        yield (
-            f"The live copy {path} has other bytes of a repaired log, so it cannot go on. "
-            "Begin a new one in an empty directory, and keep the old one until then."
-        )
-    if result.lacks_reserve:
-        yield (
-            "The disk now has less free space than the broker needs to accept writes. "
-            "Free up space, for example by moving the archive to another disk."
-        )
-    if result.has_bad_blocks:
-        yield AFTER_BAD_BLOCKS
-    yield _format_next_step(request, result)
 
 
-def _advise_on_gaps(request: Request, result: Result) -> Iterator[str]:
-    verdict = _format_verdict(request, result)
-    if result.copy_for_recovery is None:
-        yield (
-            "A start can delete the checksums of missing records, so first try your other copies. "
-            f"To see what the gaps mean, run: {verdict}"
-        )
-        return
-    yield (
-        f"The copy {result.copy_for_recovery} may have some of them. A repair needs all records of "
-        f"a segment and its checksum file, but a recovery does not. For its steps, run: {verdict}"
-    )
-    if request.accept_loss:
-        yield "So no loss is accepted. To accept it anyway, name no copy and no --config."
+def _list_ranges(found: PutBack) -> list[RecordRange]:
+    return [item for log in found.repair.originals.logs if not log.marker for item in log.ranges]
 
 
-def _format_headline(request: Request, result: Result, ranges: Sequence[RecordRange]) -> str:
-    repair = result.repair
-    if not ranges:
-        if result.accepted:
-            headline = "LOSS ACCEPTED" if request.execute else "LOSS CAN BE ACCEPTED"
-            return f"{headline}: no record comes back into {request.log_dir}, and all offsets stay."
-        if repair.gaps:
-            return f"NOT REPAIRED: a repair cannot bring back what {request.log_dir} is missing."
-        return f"NOTHING TO REPAIR: the startup check finds no damage in {request.log_dir}."
-    records = format_quantity(sum(item.records for item in ranges), "record")
-    logs = format_quantity(len(repair.originals.logs), "log")
-    what = f"{records} back into {logs} of {request.log_dir}"
-    in_part = " IN PART" if repair.gaps else ""
-    if request.execute:
-        return f"REPAIRED{in_part}: put {what}. All offsets are as they were."
-    return f"CAN BE REPAIRED{in_part}: a repair would put {what}. All offsets would stay."
-
-
-def _format_next_step(request: Request, result: Result) -> str:
-    if not request.execute:
-        stop = "stop the broker, and " if result.repair.plan.in_use else ""
-        options = (
-            "--execute"
-            if request.archive or not result.repair.originals.logs
-            else "--archive NEW_DIR --execute"
-        )
-        return f"Nothing was changed. To do this, {stop}run the command again with {options}."
-    start = "If you accept the gaps, start" if result.gaps else "Start"
-    # A series goes on only after its records are back. A new one sets its backups aside.
-    again = "once with --new-series" if result.accepted else "again"
-    return f"{start} the broker. If a nightly backup has found the damage, then run it {again}."
+def _count_put_back(request: Request, found: PutBack) -> str:
+    counts = {
+        "record": sum(item.records for item in _list_ranges(found)),
+        "compaction marker": sum(bool(log.marker) for log in found.repair.originals.logs),
+    }
+    what = " and ".join(format_quantity(count, noun) for noun, count in counts.items() if count)
+    logs = format_quantity(len(found.repair.originals.logs), "log")
+    return f"{what or 'the original bytes'} back into {logs} of {request.log_dir}"
 
 
 def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:
@@ -160,7 +153,66 @@ def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:
         yield f"  … and {len(ranges) - _MAX_ROWS:,} more{origins}"
 
 
-def _format_verdict(request: Request, result: Result) -> str:
-    options = [f"--config {quote(request.config_file)}"] if request.config_file else []
-    options += (f"--fill-from {quote(os.path.abspath(path))}" for path in request.sources)
-    return " ".join(["inspect-db verdict", quote(request.log_dir), *options])
+# -- a rebuild ---------------------------------------------------------------------------
+
+
+def announce_rebuild(request: Request, *, has_losses: bool) -> Iterator[str]:
+    """Yield the headline, for a run that has not stopped."""
+    headline = "REPAIRED" if request.execute else "CAN BE REPAIRED"
+    verb = "is" if request.execute else "would be"
+    loss = "apart from the loss below" if has_losses else "and no loss was found"
+    yield f"{headline}: {request.log_dir} {verb} rebuilt. Every offset stays, {loss}."
+
+
+def describe_rebuild(request: Request, folder: RebuildFolder) -> Iterator[str]:
+    """Yield what a rebuild would do with the old files."""
+    yield f"The rebuild would keep the old files in the archive {folder.damaged}."
+    yield from _warn_of_volatile_disk(folder.path, request.log_dir)
+
+
+def locate_old_files(folder: RebuildFolder, job: Replacement) -> Iterator[str]:
+    """Yield where the archive is, and the warnings about the owners and modes of the files."""
+    log_dir = job.paths.log_dir
+    yield f"The archive {folder.damaged} has the old files."
+    yield f"The report is {recovery_report.text_report_path(folder.new_dir)}."
+    if os.path.isdir(folder.salvage):
+        yield f"Any readable records that were left out are in {folder.salvage}."
+    yield from _warn_of_volatile_disk(folder.path, log_dir)
+    warnings = (
+        *job.archive_attributes.warnings(folder.damaged),
+        *job.new_attributes.warnings(log_dir),
+    )
+    yield from (f"WARNING: {text}." for text in warnings)
+    yield from replace_plan.describe_directory_fix(job)
+
+
+# -- the end -----------------------------------------------------------------------------
+
+
+def describe_next_step(
+    request: Request, decision: Decision | None, *, has_losses: bool, lacks_reserve: bool
+) -> Iterator[str]:
+    """Yield the last lines of a repair that is done or possible."""
+    if decision and decision.has_bad_blocks:
+        yield AFTER_BAD_BLOCKS
+    if not request.execute:
+        stop = "stop the broker, and " if decision and decision.plan.in_use else ""
+        command = request.format_command(accept_loss=has_losses)
+        yield f"Nothing was changed. To do this, {stop}run: {command}"
+        return
+    if lacks_reserve:
+        yield (
+            "The disk now has less free space than the broker needs to accept writes. "
+            "Free up space, for example by moving the archive to another disk."
+        )
+    yield "Start the broker."
+
+
+def _mention_copies(decision: Decision) -> Iterator[str]:
+    if decision.is_behind_copy:
+        yield f"A copy may have data that it lacks. To see which, run `{decision.verdict_command}`."
+
+
+def _warn_of_volatile_disk(archive: str, log_dir: str) -> Iterator[str]:
+    if warning := mounts.archive_warning(archive, log_dir):
+        yield f"WARNING: {warning}. Keep {quote(archive)} on a persistent disk."

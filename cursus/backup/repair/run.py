@@ -1,213 +1,223 @@
-"""One run of ``cursus repair``: check the paths, plan the repair, and make it if that is wanted."""
+"""One run of ``cursus repair``: get the remedy, list what it loses, and carry it out if allowed."""
 
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from enum import IntEnum
 
-from cursus import layout
-from cursus.backup.editing import EditError, lock_and_open
-from cursus.backup.live.directory import can_follow_repair
-from cursus.backup.repair import install
-from cursus.console.progress import stage
-from cursus.evidence import confirm
+from cursus.backup import retention_forecast, trees
+from cursus.backup.editing import lock_for_owner
+from cursus.backup.guard import Guard
+from cursus.backup.repair import in_place, inspector, places, report
+from cursus.backup.repair.places import RebuildFolder
+from cursus.backup.repair.request import Request
+from cursus.backup.replace import Rebuilt, Replacement, replacement
+from cursus.console.display import safe_line
 from cursus.evidence.checksums import is_unused_backup
-from cursus.evidence.copies import list_copies
-from cursus.evidence.detect import advise_on_file, recognise
-from cursus.evidence.directory import LogDirectory, LogDirectoryError
-from cursus.evidence.fs.deleted_files import list_deleted_files
-from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import find_side, name_current_backup
-from cursus.evidence.repair.lost_records import ScannedLogs
-from cursus.evidence.repair.originals import RecordRange
-from cursus.evidence.repair.passed_records import find_passed_records
-from cursus.evidence.repair.plan import Repair, check_repair, find_originals
-from cursus.formats.recovery.salvage_report import PassedRange
-from cursus.formats.timestamps import from_unix_ns
-from cursus.host.access import can_write_in
+from cursus.evidence.repair_messages import Built, Decision, Inspector, Question
+from cursus.host.access import find_log_owner
 from cursus.host.room import DiskSpace
-from cursus.replay.losses import find_first_restorable
-from cursus.replay.startup_config import StartupConfig
+from cursus.replay.plan import Plan
+from cursus.settings.table import DEFAULTS
 from cursus.storage.disk.durable import Durable
 
-NEEDS_ARCHIVE: Final = "--execute needs --archive, a directory for the damaged logs"
+
+class Outcome(IntEnum):
+    """The exit codes."""
+
+    GOOD = 0
+    IMPOSSIBLE = 1
+    NEEDS_CONSENT = 3
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
-    """What the user asks for. ``settings`` are from the broker's ``config_file``."""
+def run_repair(
+    request: Request, show: Callable[[str], object], disk: Durable | None = None
+) -> Outcome:
+    """Plan the repair, and make it if the request says so. ``show`` gets each line, escaped.
 
-    log_dir: str
-    sources: Sequence[str]
-    archive: str | None = None
-    execute: bool = False
-    config_file: str | None = None
-    settings: Mapping[str, Any] = field(default_factory=dict)
-    accept_loss: bool = False
-
-
-@dataclass(slots=True)
-class Result:
-    """What a run has done, or would do. The directories of ``repair`` are closed by then."""
-
-    repair: Repair
-    #: The paths of all copies, and why some of them could not be read.
-    copies: Sequence[str]
-    unreadable_copies: Sequence[str]
-    has_bad_blocks: bool
-    passed: Sequence[PassedRange] = ()
-    #: The live copies that will refuse to follow the repaired directory.
-    stuck_copies: Sequence[str] = ()
-    #: The free space is below the minimum with which a broker accepts writes.
-    lacks_reserve: bool = False
-    #: The gaps before the start of a log, if the request accepts them.
-    accepted: Sequence[RecordRange] = ()
-    #: A copy from which a recovery may fill a gap.
-    copy_for_recovery: str | None = None
-
-    @property
-    def gaps(self) -> list[RecordRange]:
-        """The gaps that remain an alarm."""
-        return [it for it in self.repair.gaps if it not in self.accepted]
-
-
-def run_repair(request: Request, disk: Durable | None = None) -> Result:
-    """Plan the repair. Make it if the request says so, and if it cures all damage.
-
-    Raises ``EditError``, ``ReplaceError``, ``StorageLockedError``, ``LogDirectoryError`` and
-    ``OSError``.
+    Raises ``EditError``, ``ReplaceError``, ``InspectorError``, ``StorageLockedError``,
+    ``LogDirectoryError`` and ``OSError``.
     """
-    log_dir = _check_log_dir(request.log_dir)
-    paths = list(dict.fromkeys(path for it in request.sources for path in _list_directories(it)))
-    archive = None if request.archive is None else _check_archive(request.archive, log_dir, paths)
-    if any(is_inside(path, log_dir) for path in paths):
-        raise EditError("the originals must come from a copy outside the log directory")
-    if list_deleted_files(log_dir):
-        raise EditError(
-            "the running broker still has files open that another program has deleted. Do not "
-            "stop it yet, but follow the steps of `inspect-db verdict`"
-        )
-    config, now = StartupConfig.from_settings(request.settings), from_unix_ns(time.time_ns())
-    unreadable: list[str] = []
+    log_dir = request.check_paths()
+    places.list_archives(request, log_dir)  # refuses a wrong --archive before the long check
     with ExitStack() as stack:
-        with stage("checking"):
+        # An empty directory may be a mount point without its volume, and no remedy changes it.
+        # A lock file would turn off the checksum list of a restored backup. Only a rebuild changes
+        # that, which takes the lock later, and refuses if a broker has written meanwhile.
+        is_locked = request.execute and bool(os.listdir(log_dir)) and not is_unused_backup(log_dir)
+        if is_locked:
+            stack.enter_context(lock_for_owner(log_dir, find_log_owner(log_dir)))
+        child = stack.enter_context(inspector.start_inspector())
+        return _Run(request, log_dir, child, show, disk or Durable()).run(is_locked=is_locked)
+
+
+class _Run:
+    def __init__(
+        self,
+        request: Request,
+        log_dir: str,
+        child: Inspector,
+        show: Callable[[str], object],
+        disk: Durable,
+    ) -> None:
+        self._request, self._log_dir, self._child = request, log_dir, child
+        self._show, self._disk = show, disk
+
+    def run(self, *, is_locked: bool) -> Outcome:
+        request = self._request
+        if folder := places.find_unfinished(request, self._log_dir, self._disk):
+            return self._finish_installation(folder)
+        if is_locked:
+            Guard(self._disk, self._log_dir).remove()  # what a run has left that was killed
+        decision = self._child.decide(
+            Question(
+                self._log_dir,
+                is_locked,
+                request.sources,
+                request.series,
+                request.config_file,
+                request.settings,
+                request.same_topics,
+                request.no_backups,
+            )
+        )
+        self._pass_on(decision.notes)
+        match decision.remedy:
+            case "none":
+                if is_locked:  # an earlier run may have been killed just before its last sync
+                    topics = {topic for topic, _ in decision.plan.partitions}
+                    present = topics.intersection(os.listdir(self._log_dir))
+                    trees.sync_folders(self._disk, self._log_dir, present)
+                self._say(report.describe_healthy(request, decision))
+                return Outcome.GOOD
+            case "in_place":
+                if is_locked or not request.execute:
+                    return self._put_back(decision)
+                return self._rebuild(decision)
+            case "rebuild":
+                return self._rebuild(decision)
+            case "recover" | "by_hand":
+                self._say(report.describe_refusal(request, decision))
+                self._pass_on([*decision.incidents, *decision.steps])
+                self._say(report.refer_to_verdict(decision))
+                return Outcome.IMPOSSIBLE
+
+    def _put_back(self, decision: Decision) -> Outcome:
+        request = self._request
+        with in_place.plan_put_back(request, self._log_dir, decision) as found:
+            if not found.is_whole:
+                return self._rebuild(decision)
+            archive = places.choose_archive(request, self._log_dir, moved=found.archived_bytes)
+            found.require_space(archive)
+            times = {it.path: it.mtime_ns for it in found.repair.view.entries}
+            losses = [
+                *map(safe_line, report.list_lost_starts(found)),
+                *self._list_unread(found.repair.plan, times),
+            ]
+            if self._needs_consent(losses):
+                return self._ask(decision, report.describe_put_back(request, found), losses)
             if request.execute:
-                owner = os.stat(os.path.join(log_dir, layout.MANIFEST))
-                evidence = stack.enter_context(lock_and_open(log_dir, owner))
-                scanned = ScannedLogs.read(evidence)
-            else:  # a broker may be running
-                evidence, plan = stack.enter_context(confirm.open_and_check(log_dir, config, now))
-                scanned = ScannedLogs.of(plan)
-                del plan
-            originals = find_originals(evidence, scanned, _open_each(paths, stack, unreadable))
-            repair = check_repair(evidence, originals, config, now)
-        result = Result(repair, paths, unreadable, scanned.has_bad_blocks)
-        if repair.damage or originals.unmatched:
-            return result
-        install.require_space(evidence, originals.logs, archive)
-        result.passed = find_passed_records(repair)
-        result.stuck_copies = [it for it in paths if not can_follow_repair(it, repair)]
-        result.copy_for_recovery = next((it for it in paths if _may_fill_gap(it, repair)), None)
-        if request.accept_loss and not result.copy_for_recovery:
-            result.accepted = repair.list_lost_starts()
-        if request.execute:
-            disk = disk or Durable()
-            if archive is not None:
-                install.install_logs(disk, evidence, repair, archive)
-            elif originals.logs:
-                raise EditError(f"a copy has some of the records, so {NEEDS_ARCHIVE}")
-            for key in dict.fromkeys(it.key for it in result.accepted):
-                install.accept_lost_start(disk, repair.plan, key)
-            space = DiskSpace.measure(log_dir)
-            result.lacks_reserve = not space.has_space_for(space.reserve(request.settings))
-    return result
+                if found.archives_logs:
+                    places.make_folder(self._disk, archive, self._log_dir)
+                found.install(self._disk, archive)
+            self._say(report.announce_put_back(request, found))
+            self._pass_on(losses)
+            self._say(report.advise_on_put_back(request, decision, found, archive))
+        return self._conclude(decision, has_losses=bool(losses))
 
+    def _rebuild(self, decision: Decision) -> Outcome:
+        request, log_dir = self._request, self._log_dir
+        archive = places.choose_archive(request, log_dir, built=decision.size, moved=decision.size)
+        folder = places.choose_rebuild_folder(archive, log_dir)
+        intention = [*report.describe_rebuild(request, folder)]
+        # The build lists the losses too, so only a run that may stop needs the preview.
+        if not (request.execute and request.accept_loss):
+            losses = [*self._child.preview(folder.new_dir)]
+            losses += self._list_unread(decision.plan, decision.times)
+            if self._needs_consent(losses):
+                return self._ask(decision, intention, losses)
+            if not request.execute:
+                self._say(report.announce_rebuild(request, has_losses=bool(losses)))
+                self._pass_on([*decision.incidents, *losses])
+                self._say(intention)
+                return self._conclude(decision, has_losses=bool(losses))
+        places.make_folder(self._disk, archive, log_dir)
+        places.make_folder(self._disk, folder.path, log_dir)
+        folder.clear(self._disk)
+        built = self._child.build(folder.new_dir)
+        with self._replace(folder, Rebuilt(decision.plan, built.plan)) as job:
+            # Only the new files show the age of the records that have come back from copies.
+            losses = [*built.losses, *self._list_unread(job.new, job.source_times)]
+            if self._needs_consent(losses):
+                folder.clear(self._disk)
+                trees.remove_folder(self._disk, folder.path)
+                return self._ask(decision, intention, losses)
+            job.execute()
+        return self._report_rebuild(folder, built._replace(losses=losses), job, decision)
 
-def _may_fill_gap(copy: str, repair: Repair) -> bool:
-    """Has the copy a log of missing offsets that may come back? One that is unreadable may."""
-    for gap in repair.gaps:
-        (topic, number), partition = gap.key, repair.plan.partitions.get(gap.key)
-        first = max(gap.first, find_first_restorable(partition.log.removals if partition else ()))
-        try:
-            names = os.listdir(os.path.join(copy, topic))
-        except FileNotFoundError:
-            continue
-        except OSError:
-            return True
-        logs = (
-            layout.classify((topic, it), directory=False) for it in names if layout.is_log_name(it)
+    def _finish_installation(self, folder: RebuildFolder) -> Outcome:
+        """The interrupted run had the operator's consent, and no broker starts until this ends."""
+        if not self._request.execute:
+            self._say(report.describe_unfinished(self._request))
+            return Outcome.GOOD
+        built = self._child.read_report(folder.new_dir)
+        with self._replace(folder, Rebuilt()) as job:
+            job.execute()
+        return self._report_rebuild(folder, built, job, decision=None)
+
+    def _replace(
+        self, folder: RebuildFolder, rebuilt: Rebuilt
+    ) -> AbstractContextManager[Replacement]:
+        return replacement(
+            self._log_dir,
+            folder.new_dir,
+            folder.damaged,
+            config=self._request.config,
+            config_file=self._request.config_file,
+            disk=self._disk,
+            rebuilt=rebuilt,
         )
-        if any(it.partition == number and first <= (it.base or 0) <= gap.last for it in logs):
-            return True
-    return False
 
+    def _report_rebuild(
+        self, folder: RebuildFolder, built: Built, job: Replacement, decision: Decision | None
+    ) -> Outcome:
+        self._say(report.announce_rebuild(self._request, has_losses=bool(built.losses)))
+        self._pass_on([*built.losses, *built.advice])
+        self._say(report.locate_old_files(folder, job))
+        return self._conclude(decision, has_losses=bool(built.losses))
 
-def _list_directories(source: str) -> Iterator[str]:
-    """Yield real paths. A backup of any grade can have a record, because the checksums decide."""
-    for copy in list_copies(source):
-        if copy.series and not (copy.member or copy.is_live):
-            continue  # it only lies beside the series, as the archive of this command may
-        if copy.series is None:
-            if os.path.isfile(copy.path):
-                raise EditError(advise_on_file(copy.path))
-            if not os.path.isdir(copy.path):
-                raise EditError(
-                    f'"{source}" is not a directory. If it is on another disk, mount that'
-                )
-            if (folder := recognise(copy.path)).kind not in {"log_directory", "unreadable"}:
-                raise EditError(
-                    folder.wrong_path_message or f"{source} is empty. Is its volume mounted?"
-                )
-        yield name_current_backup(os.path.realpath(copy.path))
+    def _list_unread(self, plan: Plan | None, times: Mapping[str, int]) -> Iterator[str]:
+        if plan is None:
+            return
+        config = self._request.config
+        unread = retention_forecast.find_unread(plan, times, config or DEFAULTS, time.time_ns())
+        lines = retention_forecast.describe_unread(unread, has_config=config is not None)
+        yield from map(safe_line, lines)
 
+    def _needs_consent(self, losses: Sequence[str]) -> bool:
+        return bool(losses) and not self._request.accept_loss
 
-def _open_each(paths: Sequence[str], stack: ExitStack, errors: list[str]) -> Iterator[LogDirectory]:
-    """Open a copy only when it is needed, because a series can have hundreds."""
-    for path in paths:
-        try:
-            copy = stack.enter_context(LogDirectory.at(path))
-        except LogDirectoryError as error:
-            errors.append(str(error))
-        else:
-            yield copy
+    def _ask(self, decision: Decision, intention: Iterable[str], losses: Sequence[str]) -> Outcome:
+        self._say(report.announce_loss(self._request))
+        self._pass_on([*decision.incidents, *losses])
+        self._say(report.ask_for_consent(self._request, decision, intention))
+        return Outcome.NEEDS_CONSENT
 
-
-def _check_log_dir(log_dir: str) -> str:
-    """Return the real path, unless the directory must not change or must not get a lock file."""
-    if not log_dir.strip():
-        raise EditError("the name of the log directory is empty")
-    path = os.path.realpath(log_dir)
-    os.listdir(path)  # raises the reason why it cannot be read
-    is_live_copy = name_current_backup(path) != path or find_side(path)
-    if is_live_copy or is_unused_backup(path):
-        raise EditError(
-            f"{log_dir} is {'a live copy' if is_live_copy else 'a backup'}, which must stay as it "
-            "is. Pass it as --from, and the broker's own directory as --log-dir. To repair this "
-            "one, first restore it with `cursus replace`"
+    def _conclude(self, decision: Decision | None, *, has_losses: bool) -> Outcome:
+        request = self._request
+        space = DiskSpace.measure(self._log_dir)
+        lacks_reserve = not space.has_space_for(space.reserve(request.settings))
+        self._say(
+            report.describe_next_step(
+                request, decision, has_losses=has_losses, lacks_reserve=lacks_reserve
+            )
         )
-    if not os.path.lexists(os.path.join(path, layout.MANIFEST)):
-        raise EditError(
-            recognise(path).wrong_path_message
-            or f"{log_dir} has no {layout.MANIFEST}, which a repair cannot bring back. Follow the "
-            "steps of `inspect-db verdict`"
-        )
-    return path
+        return Outcome.GOOD
 
+    def _say(self, lines: Iterable[str]) -> None:
+        self._pass_on(map(safe_line, lines))
 
-def _check_archive(archive: str, log_dir: str, copies: Sequence[str]) -> str:
-    path = os.path.realpath(archive)
-    if not archive.strip() or (os.path.lexists(path) and not os.path.isdir(path)):
-        raise EditError(f'the archive "{archive}" is not a directory')
-    if not os.path.isdir(parent := os.path.dirname(path)):
-        raise EditError(f"the archive cannot be created, because {parent} is not a directory")
-    if not can_write_in(folder := path if os.path.isdir(path) else parent):
-        raise EditError(f"this account cannot write in {folder}. Choose another --archive")
-    # An update replaces a whole side of a live copy.
-    taken = (side.parent if (side := find_side(os.path.realpath(it))) else it for it in copies)
-    if any(is_inside(path, it) for it in (log_dir, *taken)) or any(
-        os.path.lexists(os.path.join(it, layout.MANIFEST)) for it in (path, parent)
-    ):
-        raise EditError(f"the archive {archive} must be outside each log directory and each copy")
-    return path
+    def _pass_on(self, escaped_lines: Iterable[str]) -> None:
+        for line in escaped_lines:
+            self._show(line)

@@ -29,12 +29,16 @@ class ReplaceRecord:
 
     ``source`` is the directory whose content takes its place, or ``None`` if the log directory is
     left empty. All paths are absolute.
+
+    ``is_repair`` means that ``cursus repair`` has built the source, which is deleted once it is
+    installed. Source and archive then lie in one subdirectory of that command's own archive.
     """
 
     role: Role
     log_dir: str
     archive: str
     source: str | None = None
+    is_repair: bool = False
 
     def format_command(self, log_dir: str, config: str | None = None) -> str:
         """Format the command that finishes the replacement.
@@ -43,15 +47,22 @@ class ReplaceRecord:
 
         The record does not store ``config``, the path of the broker's configuration file.
         """
-        source = f" --with {quote(self.source)}" if self.source else ""
-        paths = f"--log-dir {quote(log_dir)}{source} --archive {quote(self.archive)}"
+        if self.is_repair:
+            name, source, archive = "repair", "", os.path.dirname(os.path.dirname(self.archive))
+        else:
+            name, archive = "replace", self.archive
+            source = f" --with {quote(self.source)}" if self.source else ""
+        paths = f"--log-dir {quote(log_dir)}{source} --archive {quote(archive)}"
         options = f" --config {quote(config)}" if config else ""
-        return f"cursus replace {paths}{options} --execute"
+        return f"cursus {name} {paths}{options} --execute"
 
 
 def encode(record: ReplaceRecord) -> bytes:
     """Return the content of the file."""
-    return json.dumps(asdict(record)).encode() + b"\n"
+    fields = asdict(record)
+    if not record.is_repair:  # earlier releases take an unknown field for damage
+        del fields["is_repair"]
+    return json.dumps(fields).encode() + b"\n"
 
 
 def decode(data: bytes) -> ReplaceRecord | None:

@@ -38,7 +38,8 @@ def find_interrupted_replace(evidence: Evidence) -> Finding | None:
         record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
     in_archive = record is not None and record.role != "log_dir"
     command = None if record is None or in_archive else record.format_command(evidence.log_dir)
-    text = "`cursus replace` has not finished, so this directory may hold only a part of the data"
+    name = "repair" if record is not None and record.is_repair else "replace"
+    text = f"`cursus {name}` has not finished, so this directory may hold only a part of the data"
     if record is not None and in_archive:
         text = f"this archive of {record.log_dir} is unfinished, so files may be missing"
     item = finding(

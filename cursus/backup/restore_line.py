@@ -6,9 +6,10 @@ from datetime import UTC, datetime, timedelta
 from cursus import layout
 from cursus.evidence import recovery_report
 from cursus.evidence.live_copy import name_current_backup
-from cursus.evidence.restores import read_restore_history
+from cursus.evidence.restores import list_lost_ranges, read_restore_history
 from cursus.formats import timestamps
 from cursus.formats.recovery import restore_history
+from cursus.replay.plan import Plan
 
 
 def read_clock() -> datetime:
@@ -16,10 +17,11 @@ def read_clock() -> datetime:
     return datetime.now(UTC)
 
 
-def extend_history(source: str, last_write: int | None, archive: str) -> bytes:
+def extend_history(source: str, plan: Plan, last_write: int | None, archive: str) -> bytes:
     """Return the restores of ``source``, followed by this one.
 
-    ``last_write`` is the time from :func:`cursus.evidence.last_write.find_last_write` for it.
+    ``plan`` is its startup check, and ``last_write`` the time that
+    :func:`cursus.evidence.last_write.find_last_write` finds in it.
     """
     now = read_clock()
     kind = _find_kind(source)
@@ -30,7 +32,9 @@ def extend_history(source: str, last_write: int | None, archive: str) -> bytes:
         archive=archive if _has_data(archive) else None,
         kind=kind,
     )
-    return restore_history.append(read_restore_history(source), restore)
+    history = read_restore_history(source)
+    lost = list_lost_ranges(plan, history, now if kind == "rebuild" else None)
+    return restore_history.append(history, restore, lost)
 
 
 def _find_kind(source: str) -> restore_history.Kind:

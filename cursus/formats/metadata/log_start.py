@@ -33,7 +33,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True):
 
     For retention, ``removed_at`` is the time of the last pass, and ``limit`` the one that the
     segments exceeded, or ``None`` if removals with different limits were merged. For other
-    causes, the time says when a broker found the offsets missing.
+    causes, the time says when a broker found the offsets missing. ``has_lost_offsets`` means that
+    some of them had loss records, whose ranges only the list of restores still has.
     """
 
     first: int
@@ -41,6 +42,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True):
     cause: Cause
     removed_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     limit: str | None = None
+    has_lost_offsets: bool = False
 
 
 class StartRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,17 +77,22 @@ class StartRecord(msgspec.Struct, frozen=True, kw_only=True):
         for item in later:
             last = removals[-1] if removals else None
             if last and last.cause == item.cause == "retention" and last.limit == item.limit:
-                item = msgspec.structs.replace(item, first=removals.pop().first)
+                item = _merge(removals.pop(), item)
             removals.append(item)
         index = 1
         while len(removals) > max(index, _MAX_REMOVALS):
             last, item = removals[index - 1 : index + 1]
             if last.cause == item.cause == "retention":
-                removals[index] = msgspec.structs.replace(item, first=last.first, limit=None)
+                removals[index] = msgspec.structs.replace(_merge(last, item), limit=None)
                 del removals[index - 1]
             else:
                 index += 1
         return msgspec.structs.replace(self, removals=tuple(removals))
+
+
+def _merge(earlier: Removal, later: Removal) -> Removal:
+    has_lost_offsets = earlier.has_lost_offsets or later.has_lost_offsets
+    return msgspec.structs.replace(later, first=earlier.first, has_lost_offsets=has_lost_offsets)
 
 
 _DECODER: Final = msgspec.json.Decoder(StartRecord)

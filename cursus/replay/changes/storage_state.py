@@ -29,6 +29,7 @@ from cursus.formats.metadata.journal_compaction import JournalCopy, require_writ
 from cursus.formats.metadata.log_start import StartRecord
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.segment.loss_record import Loss
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transactions import JournalReplay
@@ -67,6 +68,8 @@ class LogState:
     ends: Mapping[int, tuple[int, int]] = field(default_factory=dict, compare=False)
     #: What the start record should say. The file may be missing, or say something else.
     start_record: StartRecord = field(default=StartRecord(lifecycle_epoch=1), compare=False)
+    #: The ranges that loss records fill.
+    lost_offsets: tuple[Loss, ...] = field(default=(), compare=False)
 
     @classmethod
     def of(
@@ -109,6 +112,7 @@ class LogState:
             has_unsaved_producers=has_unsaved,
             ends={it.segment.base: (it.expected_next, it.end_position) for it in log.segments},
             start_record=StartRecord(lifecycle_epoch=lifecycle_epoch, removals=log.removals),
+            lost_offsets=log.lost_offsets,
         )
 
     @property

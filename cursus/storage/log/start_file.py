@@ -18,6 +18,7 @@ from msgspec import structs
 from cursus import layout
 from cursus.formats.metadata import log_start
 from cursus.formats.metadata.log_start import Removal, StartRecord
+from cursus.formats.segment.loss_record import count_lost
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.log_start import explain_start
@@ -39,6 +40,7 @@ class StartFile:
         self._path = paths.file(layout.start_file_name(paths.partition))
         self._clock = clock
         self._has_warned = False
+        self._lost_offsets = state.lost_offsets
         self.record = state.start_record
         if self.record.start != state.bases[0]:  # a program has built the state without a plan
             removals = explain_start(self._read(), state.bases[0])
@@ -50,7 +52,7 @@ class StartFile:
         A full disk needs retention most. So the file is then removed, which makes the causes
         unknown until :meth:`refresh` has space. But the only trace of a loss must stay.
         """
-        record = self._add_times(self.record.extend(removals))
+        record = self._add_times(self.record.extend(map(self._mark_losses, removals)))
         try:
             self._write(record)
         except OSError as error:
@@ -93,6 +95,10 @@ class StartFile:
         """Does the file seem wrong? This can run beside a job, which may then be the reason."""
         stored = self._read()
         return stored is None or _list_causes(stored) != _list_causes(self.record)
+
+    def _mark_losses(self, removal: Removal) -> Removal:
+        count = count_lost(self._lost_offsets, removal.first, removal.end)
+        return structs.replace(removal, has_lost_offsets=count > 0)
 
     def _add_times(self, record: StartRecord) -> StartRecord:
         now = datetime.fromtimestamp(self._clock() // 1_000_000_000, UTC)

@@ -433,8 +433,10 @@ class PartitionSender:
                 if are_numbers_refused or isinstance(error, NotFound):
                     context.stale_topics.add(self.topic)
                 # If an earlier attempt may have been stored, a new epoch could duplicate it.
-                may_renumber = not unknown_outcome and self._next_sequence > 1
-                self._warn_of_lost_records(error)
+                # But a broker that lacks the records before this batch cannot have the batch.
+                has_lost_records = self._warn_of_lost_records(error)
+                is_absent = has_lost_records or not unknown_outcome
+                may_renumber = is_absent and self._next_sequence > 1
                 if may_renumber and are_numbers_refused:
                     self._start_new_epoch()
                     payload = self._encode(batch)
@@ -456,18 +458,20 @@ class PartitionSender:
             if not await pause_before_retry(client.backoff.next_delay_after(failure), deadline):
                 raise unknown_outcome or failure
 
-    def _warn_of_lost_records(self, refusal: CursusError) -> None:
-        """Warn if the broker expects a sequence number that it has already acknowledged."""
+    def _warn_of_lost_records(self, refusal: CursusError) -> bool:
+        """Warn and return true if the broker expects a sequence number that it had acknowledged."""
         expected = parse_expected_sequence(refusal.message)
         if expected is not None and expected < self._next_sequence:
             log.warning(
                 "%s partition %d: the broker has lost %s that it had acknowledged to this "
-                "producer, for example because a backup was restored. The producer does not send "
-                "lost records again, so your application must",
+                "producer, for example because of a repair or a restore. The producer does not "
+                "send lost records again, so your application must",
                 self._name,
                 self.partition,
                 format_quantity(self._next_sequence - expected, "record"),
             )
+            return True
+        return False
 
     def _start_new_epoch(self) -> None:
         self._epoch += 1

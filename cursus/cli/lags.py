@@ -1,8 +1,8 @@
 """Compute and print the lag of one consumer group, or of all groups.
 
-There is one row for each partition. The lag counts the offsets that are still in the log, and
-``record_lag`` leaves out those of transaction markers. Partitions that the group lacks, as one
-on a pattern can, have rows with ``"assignable": False``.
+There is one row for each partition. The lag counts the offsets that are still in the log and not
+lost, and ``record_lag`` also leaves out those of transaction markers. Partitions that the group
+lacks, as one on a pattern can, have rows with ``"assignable": False``.
 
 All committed offsets are read before the ends of the logs, so that no lag is negative. If a
 committed offset is still beyond the end of its log, there is a warning, and the lag is ``None``.
@@ -93,7 +93,10 @@ class _LagReader:
             lag = None if is_beyond_end else log.latest - max(offset, log.earliest)
             record_lag = lag
             if lag:
-                record_lag = await self._count_records(topic, log.partition, offset, log.latest)
+                record_lag, lost = await self._count_records(
+                    topic, log.partition, offset, log.latest
+                )
+                lag -= lost
             rows.append(
                 {
                     "topic": topic,

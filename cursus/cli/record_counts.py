@@ -6,22 +6,29 @@ So the difference between two offsets is not a number of records.
 
 from array import array
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 lazy from cursus.client import Client, Consumer, PartitionOffsets
 lazy from cursus.client.network import responses
 lazy from cursus.wire.frame import Command
 
 
+class Counts(NamedTuple):
+    """What a range of offsets holds. A broker of an earlier release cannot count ``records``."""
+
+    records: int | None
+    #: The offsets that a rebuild has given up.
+    lost: int
+
+
 async def count_records(
     client: Client, topic: str, partition: int, first: int, end: int | None = None
-) -> int | None:
-    """Count the offsets from ``first`` to ``end`` that are in the log and are not markers.
-
-    The result is ``None`` if the broker is of a release that cannot count them.
-    """
+) -> Counts:
+    """Count the offsets from ``first`` to ``end`` that are in the log and are not markers."""
     arguments = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
-    count = responses.parse_fields(await client.ask(Command.LIST_OFFSETS, arguments)).get("records")
-    return None if count is None else int(count)
+    fields = responses.parse_fields(await client.ask(Command.LIST_OFFSETS, arguments))
+    records = int(fields["records"]) if "records" in fields else None
+    return Counts(records, int(fields.get("lost", 0)))
 
 
 async def find_start_of_last_records(

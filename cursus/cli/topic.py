@@ -323,7 +323,7 @@ async def _count_content(client: Client, name: str) -> Content:
     try:
         records = 0
         for item in await client.offsets(name):
-            count = await count_records(client, name, item.partition, 0)
+            count, _ = await count_records(client, name, item.partition, 0)
             records += item.latest - item.earliest if count is None else count
     except PermissionDenied:
         # Without the right to read, the high watermarks still give an upper bound.

@@ -47,6 +47,9 @@ STORED_FIELD: Final = "stored"
 #: With ``report_blocked=true``, a fetch fails at a transaction whose marker is lost, instead of
 #: returning no records. It is optional, because an error ends the consumers of other clients.
 REPORT_BLOCKED_FIELD: Final = "report_blocked"
+#: With ``loss_records=true``, an uncommitted read gets loss records, and so can commit past them.
+#: It is optional, because other clients may expect no markers in a topic without transactions.
+LOSS_RECORDS_FIELD: Final = "loss_records"
 #: With ``handover_ms``, a join takes part in handovers. ``holding`` lists the partitions that the
 #: member still works on, and in the response those that it may. A ``SYNC_GROUP`` answers
 #: ``rejoin=true`` if a join would give the member more. If the member has expired while that

@@ -98,6 +98,7 @@ async def fetch(
     max_bytes: int,
     strict: bool = False,
     report_blocked: bool = False,
+    with_loss_records: bool = False,
 ) -> Fetched:
     """Fetch records from ``offset`` onwards. Return at least one record if any record is visible.
 
@@ -105,12 +106,16 @@ async def fetch(
     code ``offset_out_of_range``, or with another code if the log is damaged. With ``strict``, a
     first record above ``max_bytes`` raises ``LargeRecordError``. ``journal_state_of`` returns the
     state of a transaction in the journal. At a lost marker, the result is empty, unless
-    ``report_blocked`` asks for a :class:`BlockedError`.
+    ``report_blocked`` asks for a :class:`BlockedError`. An uncommitted read gets all markers, but
+    loss records only ``with_loss_records``.
     """
     log, visibility = partition.log, partition.visibility
     read_frames = partial(read_raw, max_records=max_records, max_bytes=max_bytes, strict=strict)
     if not committed:
-        buffers = await log.run_read(read_frames, offset)
+        end = None
+        if not with_loss_records and offset >= log.log_start:
+            offset, end = visibility.find_span_without_loss(offset)
+        buffers = await log.run_read(read_frames, offset, end)
         return Fetched(buffers, _next_offset(buffers, offset))
     hwm = log.hwm
     last_stable = max(

@@ -43,7 +43,12 @@ from cursus.server.context.session import CursorKey, Session
 from cursus.storage.errors import DamagedRecordError, StoreError
 from cursus.storage.log.read_raw import LargeRecordError
 from cursus.wire import reasons
-from cursus.wire.arguments import REPORT_BLOCKED_FIELD, parse_signed, parse_unsigned
+from cursus.wire.arguments import (
+    LOSS_RECORDS_FIELD,
+    REPORT_BLOCKED_FIELD,
+    parse_signed,
+    parse_unsigned,
+)
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.columnar.stored_frames import (
     MIN_COLUMNAR_RECORDS,
@@ -88,6 +93,7 @@ class FetchArguments:
     max_bytes: int
     reset_to_latest: bool
     report_blocked: bool = False
+    with_loss_records: bool = False
 
     @property
     def is_pattern(self) -> bool:
@@ -130,6 +136,7 @@ def parse_fetch_arguments(
         max_bytes=MAX_FETCH_BYTES if max_records else DEFAULT_FETCH_BYTES,
         reset_to_latest=call.get("autoOffsetReset").lower() == "latest",
         report_blocked=call.get(REPORT_BLOCKED_FIELD) == "true",
+        with_loss_records=call.get(LOSS_RECORDS_FIELD) == "true",
     )
 
 
@@ -379,12 +386,11 @@ async def _read_partitions(
         try:
             page = await fetch_page(
                 services,
+                arguments,
                 partitions[index],
                 offsets[index],
-                arguments.read_committed,
                 records_left,
                 remaining_bytes,
-                report_blocked=arguments.report_blocked,
             )
         except LargeRecordError:
             if response_has_records:
@@ -402,13 +408,11 @@ async def _read_partitions(
 
 async def fetch_page(
     services: Services,
+    arguments: FetchArguments,
     partition: Partition,
     offset: int,
-    read_committed: bool,
     max_records: int,
     max_bytes: int,
-    *,
-    report_blocked: bool = False,
 ) -> Fetched:
     """Read records of one partition, or none if ``offset`` is above the high watermark.
 
@@ -427,11 +431,12 @@ async def fetch_page(
             partition,
             offset,
             services.storage.decision,
-            committed=read_committed,
+            committed=arguments.read_committed,
             max_records=max_records,
             max_bytes=max_bytes,
             strict=True,
-            report_blocked=report_blocked,
+            report_blocked=arguments.report_blocked,
+            with_loss_records=arguments.with_loss_records,
         )
     except (DamagedRecordError, BlockedError) as error:
         raise _damage_error(error) from error

@@ -152,13 +152,7 @@ class Stream:
             reserved = await reserve_memory(services, arguments.max_bytes, min_bytes)
             try:
                 page = await fetch_page(
-                    services,
-                    partition,
-                    offset,
-                    arguments.read_committed,
-                    arguments.max_records,
-                    reserved,
-                    report_blocked=arguments.report_blocked,
+                    services, arguments, partition, offset, arguments.max_records, reserved
                 )
                 require_readable(services, self._session, partition)
                 self._next_read_offset = page.next

@@ -11,6 +11,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
+from cursus.broker.partition.partition import Key
+from cursus.broker.topics import Topics
 from cursus.catalogue.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.json import canonical as canonical_json
@@ -29,6 +31,7 @@ from cursus.server.context.responses import (
 )
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
+from cursus.storage.log.time_search import TimeSearch
 from cursus.wire.arguments import (
     EXISTING_TOPIC_FIELD,
     NEW_TOPIC_FIELD,
@@ -428,10 +431,16 @@ async def _list_offsets_since(
     for (number, log), found in zip(logs.items(), searches, strict=True):
         if log.closed:  # in a new log, the offset would skip records
             raise refuse("command_failed", reason=f"topic '{name}' was deleted or truncated")
-        markers = services.storage.topics.markers_between((name, number), found.start, found.next)
-        start, untimed = max(found.start, log.log_start), max(found.untimed - markers, 0)
-        entries.append(f"{number}:{start}:{untimed}")
+        untimed = _count_untimed_records(services.storage.topics, (name, number), found)
+        entries.append(f"{number}:{max(found.start, log.log_start)}:{untimed}")
     return _encode_offsets(call, name, logs, since=",".join(entries))
+
+
+def _count_untimed_records(topics: Topics, key: Key, found: TimeSearch) -> int:
+    """The search has counted markers and loss records too, but not every lost offset has one."""
+    without_record = topics.markers_between(key, found.start, found.next)
+    markers = without_record - topics.count_lost(key, found.start, found.next)
+    return max(min(found.untimed - markers, found.next - found.start - without_record), 0)
 
 
 def _encode_offsets(
@@ -442,25 +451,26 @@ def _encode_offsets(
         for number, log in logs.items()
     ]
     if call.get("count_from"):
-        extra_fields["records"] = _count_records(call, name, logs)
+        extra_fields |= _count_records(call, name, logs)
     return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **extra_fields)
 
 
-def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> int:
-    """Count the records between ``count_from`` and ``count_to``, without transaction markers."""
+def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> dict[str, int]:
+    """Count the ``records`` between ``count_from`` and ``count_to``, and any ``lost`` offsets."""
     first = parse_unsigned(call.get("count_from"))
     end = parse_unsigned(call.get("count_to") or str(2**64 - 1))
     if first is None or end is None:
         raise refuse("invalid_offset", command=call.command.name)
     topics = call.services.storage.topics
-    total = 0
+    total = lost = 0
     for partition in partitions:
         log_start, high_watermark, _ = topics.offsets((topic, partition))
         span = range(max(first, log_start), min(end, high_watermark))
         if span:
             markers = topics.markers_between((topic, partition), span.start, span.stop)
             total += span.stop - span.start - markers
-    return total
+            lost += topics.count_lost((topic, partition), span.start, span.stop)
+    return {"records": total} | ({"lost": lost} if lost else {})
 
 
 def _policy_fields(definition: TopicDefinition) -> dict[str, object]:

@@ -188,9 +188,10 @@ def _measure_lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int
     """Return the lag with and without transaction markers, and 1 if the offset is out of range."""
     log_start, high_watermark, _ = storage.topics.offsets(key)
     start = min(max(offset, log_start), high_watermark)
-    lag = high_watermark - start
-    markers = storage.topics.markers_between(key, start, high_watermark) if lag else 0
-    return lag, lag - markers, int(start != offset)
+    span = high_watermark - start
+    lost = storage.topics.count_lost(key, start, high_watermark) if span else 0
+    without_record = storage.topics.markers_between(key, start, high_watermark) if span else 0
+    return span - lost, span - without_record, int(start != offset)
 
 
 def _add_group_rows(

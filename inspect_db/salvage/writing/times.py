@@ -8,7 +8,7 @@ are those beyond the end of the file.
 Source: docs/spec/segments.md, section 24.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -58,6 +58,13 @@ def fill_seconds(seconds: UInt64s, log: Log, extents: Extents, offsets: UInt64s)
             seconds[rows] = file.look_up(offsets[rows]).seconds
         if seconds.all():
             break
+
+
+def iter_checksum_files(log: Log, extents: Extents) -> Generator[ChecksumFile]:
+    """Yield the files that may have slots for these records, with the likeliest first."""
+    yield from (file for file, _ in _iter_files_beside(log, extents))
+    for source in ((log.evidence, log.files.listing.checksums), *log.time_sources):
+        yield from (file for file, _ in iter_checksums(*source, log.segments, extents) if file)
 
 
 def _iter_intact(log: Log, extents: Extents) -> Iterator[tuple[ChecksumFile, Extents]]:

@@ -16,7 +16,7 @@ import msgspec
 from cursus.catalogue.findings import Finding
 from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
-from cursus.formats.recovery.salvage_report import Difference, LostKeys, Salvaged
+from cursus.formats.recovery.salvage_report import Difference, FilledRange, LostKeys, Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 
 
@@ -77,6 +77,8 @@ class Scrub:
     lost_keys: list[LostKeys] = field(default_factory=list)
     #: The offsets of the lost records that a recovery restores, by partition and backup.
     restored: dict[PartitionKey, dict[str, list[int]]] = field(default_factory=dict)
+    #: The records that an earlier rebuild has given up, and that the next one puts back.
+    put_back: dict[PartitionKey, list[FilledRange]] = field(default_factory=dict)
     snapshot_comparisons: list[Compared] = field(default_factory=list)
     snapshot_differences: list[SnapshotDifference] = field(default_factory=list)
     #: The aggregates with a withdrawn snapshot on any side, whose versions were used twice.
@@ -97,13 +99,13 @@ class Scrub:
     def doubts_directory(self) -> bool:
         """Is there a finding for which no checksum blames the backup?"""
         differs = any(not item.backup_is_wrong for item in self.differences)
-        return bool(differs or self.lost_keys or self.snapshot_differences)
+        return bool(differs or self.lost_keys or self.put_back or self.snapshot_differences)
 
     @property
     def repaired(self) -> set[PartitionKey]:
         """The partitions in which a recovery takes a record from a backup."""
         replaced = {(item.topic, item.partition) for item in self.differences if item.replaced}
-        return replaced | self.restored.keys()
+        return replaced | self.restored.keys() | self.put_back.keys()
 
     def describe_changes(self) -> Iterator[str]:
         """Yield a sentence without its full stop for damaged records, and one for snapshots."""
@@ -152,6 +154,16 @@ class Scrub:
                 "and compaction cannot be the reason"
             )
             yield text + _describe_more(len(self.restored) - 1, "more partition")
+
+    def describe_put_back(self) -> Iterator[str]:
+        """Yield one sentence without its full stop, if a backup has records that were given up."""
+        for (topic, partition), ranges in list(self.put_back.items())[:1]:
+            count = format_quantity(sum(it.records for it in ranges), "record")
+            text = (
+                f"An earlier repair has given up {count} of {topic}/{partition} that "
+                f"{ranges[0].origin} has"
+            )
+            yield text + _describe_more(len(self.put_back) - 1, "more partition")
 
 
 def _describe_more(count: int, noun: str) -> str:

@@ -15,6 +15,7 @@ from inspect_db.salvage.backups import leftovers
 from inspect_db.salvage.backups.backfill import may_have_more_records
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.given_up import may_have_given_up_records
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.metadata import definitions
@@ -71,9 +72,14 @@ def list_leftovers(
             if after_filling
             else definitions.list_replayed_groups(directory.plan)
         )
+        # The operator has accepted the loss of the groups that a rebuild has left out.
+        rebuilt = {it.backup.name for it in directory.backup_comparisons if it.was_rebuilt_since}
         items += [
-            leftovers.describe_group(*item)
-            for item in directory.consumers.find_only_in_backups(own_groups)
+            replace(
+                leftovers.describe_group(backup, group),
+                was_removed_on_purpose=backup.name in rebuilt,
+            )
+            for backup, group in directory.consumers.find_only_in_backups(own_groups)
         ]
     return items
 
@@ -102,6 +108,8 @@ def _covers_backup(directory: DirectorySalvage, backup: Backup, key: PartitionKe
         return False
     backup_log = backup.plan.partitions[key].log
     log = partition.log
+    if may_have_given_up_records(backup_log, log.lost_offsets):
+        return False
     return not may_have_more_records(
         backup_log, find_retention_end(log.removals), log.log_start, log.log_end
     )

@@ -55,9 +55,17 @@ LATER_RECORD_FIELDS: Final = (
 #: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
 #: decode it, and ``missing`` that it is lost. ``compacted`` means that a later record supersedes
 #: it: a newer value of its key, or the same record that its producer has sent again. ``unknown``
-#: and ``accepted_loss`` are the causes of these names in a partition's start record.
+#: and ``accepted_loss`` are the causes of these names in a partition's start record. ``given_up``
+#: is the inside of a long range that a rebuild has marked with loss records.
 Reason = Literal[
-    "expired", "compacted", "damaged", "missing", "later_release", "unknown", "accepted_loss"
+    "expired",
+    "compacted",
+    "damaged",
+    "missing",
+    "later_release",
+    "unknown",
+    "accepted_loss",
+    "given_up",
 ]
 
 
@@ -207,6 +215,9 @@ class Salvaged(msgspec.Struct, frozen=True):
     unchecked: tuple[tuple[int, int], ...] | None = None
     #: The log began above offset 0, and a snapshot stood in for the events before it.
     begins_at_snapshots: bool = False
+    #: The first offset, the last offset and the reason of each range that an earlier rebuild has
+    #: filled with loss records. They are no new loss.
+    given_up: tuple[tuple[int, int, str], ...] = ()
 
     @property
     def changed_without_copy(self) -> set[int]:

@@ -14,6 +14,9 @@ Where the directory still has a record's checksum, that decides in place of the 
 Otherwise the log gets a *refusal*, a message that tells the operator why the gap remains. If a
 broker has run on the gap, ``overtaken`` then takes back the records that conflict with newer ones.
 
+The offsets that an earlier rebuild has filled with loss records are filled under the same
+conditions, and under those of ``given_up``.
+
 No records are copied here. A ``Log`` has a NumPy array of *extents*, byte ranges of segments whose
 records have consecutive offsets. Filling adds extents that point into the backup's files.
 """
@@ -38,10 +41,13 @@ from inspect_db.salvage.backups.comparison import (
     find_first_difference,
     find_nearest_offsets,
 )
+from inspect_db.salvage.backups.given_up import choose_offsets, may_have_given_up_records
 from inspect_db.salvage.backups.originals import check_copies
+from inspect_db.salvage.metadata.transactions import Journal
 from inspect_db.salvage.reading.extents import (
     Extents,
     continues_previous,
+    drop_loss_records,
     find_common_spans,
     list_offset_spans,
 )
@@ -62,7 +68,7 @@ class _Refusal(NamedTuple):
     message: str
 
 
-def fill_gaps(log: Log, comparisons: Sequence[Comparison]) -> None:
+def fill_gaps(log: Log, comparisons: Sequence[Comparison], journal: Journal) -> None:
     """Add to ``log`` the records that backups have at its lost offsets. The first is preferred."""
     storage = log.plan.topics.topics.get(log.key[0])
     # A deleted or truncated topic is not filled. The backups' records are counted for the report.
@@ -73,6 +79,7 @@ def fill_gaps(log: Log, comparisons: Sequence[Comparison]) -> None:
     retention_end = find_retention_end(log.gap_classifier.removals)
     refusals: list[_Refusal] = []
     fillers = []
+    given_up = log.given_up if comparisons else []
     for comparison in _prefer_compacted_backups(log, comparisons):
         backup_partition = comparison.backup.plan.partitions.get(log.key)
         if not backup_partition:
@@ -80,6 +87,7 @@ def fill_gaps(log: Log, comparisons: Sequence[Comparison]) -> None:
         may_have_more = may_have_more_records(
             backup_partition.log, retention_end, log_start, log.end
         )
+        may_have_more |= may_have_given_up_records(backup_partition.log, given_up)
         if _list_lost_ranges(log) or may_have_more:
             filler = _GapFiller(log, comparison)
             fillers.append(filler)
@@ -94,6 +102,9 @@ def fill_gaps(log: Log, comparisons: Sequence[Comparison]) -> None:
                 f"no backup fills {format_quantity(len(overtaken.events), 'event')} of "
                 f"{format_names(sorted(log.overtaken_aggregates))}, because {_VERSIONS_REUSED}"
             )
+    # One backup can have a lost event, and another the events that were held back for it.
+    while not is_topic_removed and any(filler.put_back(journal) for filler in fillers):
+        pass
     log.unused_backup_records = {filler.backup_name: filler.count_unused() for filler in fillers}
     if log.filled_ranges:
         log.filled_ranges.sort(key=lambda item: item.first)
@@ -207,7 +218,8 @@ class _GapFiller:
         # A view of rotated or rescued files also shows the segments from after the loss.
         self.end_before_loss = 0 if self._backup.is_rotated else self.backup_end
         self._shared_spans = find_common_spans(
-            log.trusted_extents, self._backup_log.trusted_extents
+            drop_loss_records(log.trusted_extents),
+            drop_loss_records(self._backup_log.trusted_extents),
         )
         self.refusals: list[_Refusal] = []
 
@@ -239,12 +251,27 @@ class _GapFiller:
         if self.backup_end > log.end and not self._explain_mismatch(log.end, _END):
             log.longer_backup_ends[self.backup_name] = self.backup_end
 
+    def put_back(self, journal: Journal) -> bool:
+        """Replace loss records with the backup's originals. Return whether there were any."""
+        log, source, usable = self._log, self._backup_log, []
+        for loss in log.given_up:
+            start, stop = max(loss.first, log.first_restorable), loss.last + 1
+            extents = drop_loss_records(source.slice_extents(start, stop))
+            if start < stop and len(extents) and not self._explain_mismatch(start, stop):
+                usable.append(self._drop_corrupt_segments(extents))
+        offsets = choose_offsets(log, journal, source, np.concatenate(usable)) if usable else []
+        if offsets:
+            log.replace_loss_records(source, offsets, self.backup_name)
+        return bool(offsets)
+
     def _select_usable_extents(self, start: int, stop: int) -> Extents:
         """Return the backup's extents that may fill this range, and refuse the others."""
         extents = self._backup_log.slice_extents(start, stop)
         copies = check_copies(self._log, self._backup_log.segments, extents)
         for span in list_offset_spans(copies[CHANGED]):
             self._refuse_range(*span, "its copy does not match the directory's checksum")
+        if self._comparison.was_rebuilt_since:  # that rebuild may have put these records back
+            copies[UNCHECKED] = drop_loss_records(copies[UNCHECKED])
         if len(copies[UNCHECKED]) and (mismatch := self._explain_mismatch(start, stop)):
             self._refuse_range(start, stop, mismatch)
             return copies[INTACT]
@@ -283,10 +310,11 @@ class _GapFiller:
         spans = [
             (gap.first, gap.last + 1)
             for gap in log.gaps
-            if gap.reason != "compacted"
+            if gap.reason not in {"compacted", "given_up"}
             and gap.first not in log.changed
             and (gap.is_loss or gap.first >= retention_end)
         ]
+        spans += [(it.first, it.last + 1) for it in log.given_up if it.last >= retention_end]
         for start, stop in (*spans, (max(log.end, retention_end), _END)):
             extents = self._backup_log.slice_extents(start, stop)
             count += int((extents["record_count"] - extents["marker_count"]).sum())

@@ -19,6 +19,9 @@ Without a shared record, the topic's consumer groups decide, because a deletion 
 them all. If the directory has lost all records of a topic, its settings count too. Where no file
 decides, the operator can confirm that the topic is the same.
 
+A rebuild keeps the history. But ``__consumer_offsets`` cannot hold loss records, so after a loss of
+its end, that topic may be shorter than in the backup, or have new records at its old offsets.
+
 ``ours`` always belongs to the directory, and ``theirs`` to the backup. A partition's ``key`` is
 ``(topic, partition number)``.
 """
@@ -32,17 +35,19 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats import timestamps
+from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.interfaces import Entry, Evidence
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.losses import find_retention_end, select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects, find_damaged_parts
 from inspect_db.check.renames import is_read_from_rescued_file
 from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.given_up import may_have_given_up_records
 from inspect_db.salvage.backups.originals import check_copies
 from inspect_db.salvage.backups.shared_records import (
     ChangeRun,
@@ -166,6 +171,31 @@ class Comparison:
         offsets = (item.offset for run in self.compare(key).runs for item in run.changes)
         return {offset for offset in offsets if stop is None or offset < stop}
 
+    def may_have_given_up_records(self, key: PartitionKey) -> bool:
+        """Can the backup have originals of this partition's loss records?"""
+        if key not in self.shared_keys:
+            return False
+        ours, theirs = self.plan.partitions[key].log, self.backup.plan.partitions[key].log
+        return may_have_given_up_records(theirs, ours.lost_offsets)
+
+    @cached_property
+    def was_rebuilt_since(self) -> bool:
+        """Does the directory record a rebuild since the backup, and nothing that goes back?"""
+        ours, theirs = map(_read_restore_history, (self._evidence, self.backup.evidence))
+        return restore_history.was_only_rebuilt(before=theirs, after=ours)
+
+    @cached_property
+    def has_only_other_logs(self) -> bool:
+        """Do the records show that this is the backup of another store?"""
+        topics = self.backup_partitions.keys() - {layout.INTERNAL_TOPIC}
+        relations = set().union(*map(self._list_partition_relations, topics))
+        return "other" in relations and relations.isdisjoint({"same", "diverged"})
+
+    @property
+    def _has_rebuilt_groups(self) -> bool:
+        """Does a rebuild explain any difference in ``__consumer_offsets``?"""
+        return self.was_rebuilt_since and not self.has_only_other_logs
+
     def may_have_other_history(self, topic: str) -> bool:
         """Does the directory show a restore, a recovery or a new topic since the backup?"""
         if not self.is_backup_an_ancestor or self.has_diverged or self._has_other_checksum_list:
@@ -260,6 +290,8 @@ class Comparison:
 
     def _may_have_other_groups(self) -> bool:
         """May the backup's ``__consumer_offsets`` come from another history?"""
+        if self._has_rebuilt_groups:
+            return False
         relation = self.find_relation(layout.INTERNAL_TOPIC)
         if relation == "unproven" and self.has_expired_past_backup(layout.INTERNAL_TOPIC):
             # Compaction has removed the groups of that time, so another topic must decide.
@@ -272,10 +304,9 @@ class Comparison:
             ours, theirs = self.plan.partitions.get(key), self.backup.plan.partitions[key].log
             if ours is None or theirs.damaged:
                 return False
-            segments = (scan.segment for scan in ours.log.segments)
-            # ``gaps_allowed`` marks a compacted segment, and ``following`` is the next one's base
-            # offset.
-            compacted = (it.following or 0 for it in segments if it.gaps_allowed)
+            scans = filter(ours.log.is_compacted, ours.log.segments)
+            # ``following`` is the base offset of the next segment.
+            compacted = (it.segment.following or 0 for it in scans)
             if theirs.record_count and theirs.log_end > max([ours.log.log_start, *compacted]):
                 return False
         return True
@@ -292,6 +323,7 @@ class Comparison:
         return any(
             any(map(self._is_longer, keys)) and self.find_relation(topic) == "same"
             for topic, keys in self.backup_partitions.items()
+            if topic != layout.INTERNAL_TOPIC or not self._has_rebuilt_groups
         )
 
     @cached_property
@@ -306,7 +338,7 @@ class Comparison:
             for topic in self.backup_partitions
             if topic != layout.INTERNAL_TOPIC
         }
-        if "diverged" in {*relations, self.find_relation(layout.INTERNAL_TOPIC)}:
+        if "diverged" in {*relations, self._find_other_history(layout.INTERNAL_TOPIC)}:
             return True
         # A diverged log looks like ``other`` once retention has removed the common beginning. So
         # does a topic that was deleted and created again, but then the backup would not be ahead.
@@ -374,6 +406,11 @@ class Comparison:
         """
         return collect_names(find_damaged_parts(select_faults(self.plan.findings), self.plan))
 
+    def _has_lost_records(self, topic: str) -> bool:
+        """Is the topic damaged, or has a rebuild given up offsets that the backup may have?"""
+        keys = self.backup_partitions.get(topic, ())
+        return topic in self._damaged_topics or any(map(self.may_have_given_up_records, keys))
+
     def _compute_relation(self, topic: str) -> Relation:
         """Decide by lifecycle epochs, then by shared records, and last by groups and settings."""
         ours, theirs = self.get_lifecycle_epochs(topic)
@@ -383,19 +420,26 @@ class Comparison:
             return "other" if self.was_deleted_since(topic) else "newer"
         keys = self.backup_partitions.get(topic, [])
         relations = self._list_partition_relations(topic)
-        for relation in ("diverged", "other"):
-            if relation in relations:
-                # One partition with the same records shows a common beginning.
-                return "diverged" if "same" in relations else relation
+        if difference := self._find_other_history(topic):
+            is_explained = topic == layout.INTERNAL_TOPIC and self._has_rebuilt_groups
+            return "unproven" if is_explained else difference
         logs = (self.backup.plan.partitions[key].log for key in keys)
         is_backup_empty = not any(log.record_count or log.damaged for log in logs)
         if "same" in relations or is_backup_empty or self._is_same_by_definition(topic):
             return "same"
         return "same" if self._has_kept_a_group(topic) or self._is_confirmed(topic) else "unproven"
 
+    def _find_other_history(self, topic: str) -> Literal["diverged", "other"] | None:
+        """Return what differing records show. To take records, no rebuild may excuse them."""
+        relations = self._list_partition_relations(topic)
+        if "other" in relations and relations.isdisjoint({"same", "diverged"}):
+            return "other"
+        # One partition with the same records shows a common beginning.
+        return None if relations.isdisjoint({"diverged", "other"}) else "diverged"
+
     def needs_confirmation(self, topic: str) -> bool:
         """Would the backup fill a loss, if the operator said that its topic is the same?"""
-        if self.backup.source is None or topic not in self._damaged_topics:
+        if self.backup.source is None or not self._has_lost_records(topic):
             return False
         ours, theirs = self.plan.partitions, self.backup.plan.partitions
         has_unexpired_records = any(
@@ -528,7 +572,7 @@ class Comparison:
         """
         logs = (item.log for key, item in self.plan.partitions.items() if key[0] == topic)
         return (
-            topic in self._damaged_topics
+            self._has_lost_records(topic)
             and all(_was_emptied(log) or self._begins_with_rescued_segment(log) for log in logs)
             and self._may_be_same_topic(topic)
         )
@@ -550,7 +594,7 @@ class Comparison:
         # Each change of settings raises the revision, so these would be two different topics.
         if ours.revision == theirs.revision and ours != theirs:
             return False
-        foreign = self.find_relation(layout.INTERNAL_TOPIC) in {"other", "diverged"}
+        foreign = self._find_other_history(layout.INTERNAL_TOPIC)
         return not (
             foreign or self.was_deleted_since(topic) or any(self._list_registered_again(topic))
         )
@@ -582,9 +626,17 @@ class Comparison:
                 yield name
 
 
+def _read_restore_history(evidence: Evidence) -> bytes:
+    """The file only informs, so an unreadable one counts as empty."""
+    if evidence.get(layout.RESTORE_HISTORY):
+        with suppress(OSError, UnreadableError):
+            return evidence.read(layout.RESTORE_HISTORY, restore_history.MAX_BYTES)
+    return b""
+
+
 def _was_emptied(log: CheckedLog) -> bool:
-    """Has the log no record, except those after the gap that a start on an emptied log leaves?"""
-    if not log.record_count:
+    """Has the log no record, except those after the gap that a start or a rebuild has left?"""
+    if not log.record_count or any(it.first <= log.log_start for it in log.lost_offsets[:1]):
         return True
     # A broker closes an empty segment for no other reason, and compaction would leave a marker.
     first = log.segments[0].segment

@@ -44,7 +44,9 @@ def find_lost_records(
     segments = own_side.partition.log.segments
     own_bases = [scan.segment.base for scan in segments]
     # Only an undamaged, compacted segment can hide a loss.
-    may_hide_loss = [it.segment.gaps_allowed and it.end == "clean" for it in segments]
+    may_hide_loss = [
+        own_side.partition.log.is_compacted(it) and it.end == "clean" for it in segments
+    ]
     candidates = {
         record_key: offset
         for record_key, offset in shared.unseen_keys.items()
@@ -92,7 +94,8 @@ def _select_hidden_losses(
     if log.has_unfilled_tail():
         last_loss = log.end
     else:
-        last_loss = max((gap.last for gap in log.gaps if gap.is_loss), default=-1)
+        losses = (*(gap for gap in log.gaps if gap.is_loss), *log.given_up)
+        last_loss = max((it.last for it in losses), default=-1)
     lost_records = {}
     for record_key, offset in absent_keys.items():
         gap = log.gaps[bisect_right(gap_starts, offset) - 1] if log.gaps else None

@@ -30,7 +30,8 @@ The first four do not apply if the journal proves the backup's record. Nothing i
 backups have different records, but a segment that differs from its checksum list does not count.
 
 The scrub also finds lost keys. Compaction never removes the last value of a key, so a compacted log
-has lost any key that only a backup has.
+has lost any key that only a backup has. And it notes the loss records that ``backfill`` replaces,
+because no finding points to them.
 
 This module only decides. ``backfill`` applies the decisions to the *salvage*, which is the export
 of all readable records from which a new broker is filled.
@@ -99,6 +100,9 @@ def scrub(
         if any(comparison.compare(key).runs for comparison in comparable):
             differences += _decide_differences(key, comparable, journal)
         result.differences += sorted(differences, key=lambda item: item.offset)
+        may_put_back = any(it.may_have_given_up_records(key) for it in comparisons)
+        if may_put_back and (ranges := read_filled_log(key).put_back):
+            result.put_back[key] = ranges
         lost = {
             comparison: records
             for comparison in comparable

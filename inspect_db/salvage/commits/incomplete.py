@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.recovery.incomplete_transactions import MAX_NAMED, Certainty
+from cursus.formats.segment.loss_record import count_lost
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.rows.completed_transactions import EPOCH_BITS, NUMBER_LIMIT
 from inspect_db.salvage.commits.commit_order import find_commits_between
@@ -130,14 +131,24 @@ class _Search:
     def name_missing_sequences(self, runs: Sequence[Run]) -> None:
         """Name a transaction that has lost records before one of its runs."""
         for previous, run in zip((None, *runs), runs, strict=False):
-            ranges = self._lost.select(previous.stop if previous else 0, run.offset)
-            if not ranges:
+            start = previous.stop if previous else 0
+            ranges = self._lost.select(start, run.offset)
+            if not ranges or self._is_old_loss(start, run, ranges, follows_run=bool(previous)):
                 continue
             missing = self._count_missing_records(previous, run, ranges[-1])
             if missing > 0 or not run.records:
                 self._name(run.transaction, is_certain=missing > 0)
             if missing > 0 and (self._survey.is_serial or len(ranges) == 1):
                 self._unexplained[ranges[-1]] -= missing
+
+    def _is_old_loss(
+        self, start: int, run: Run, ranges: Sequence[LostRange], *, follows_run: bool
+    ) -> bool:
+        """Does a range that a rebuild has given up explain what is missing before a run?"""
+        borders_new_loss = ranges[-1].stop == run.offset or (
+            follows_run and ranges[0].start == start
+        )
+        return not borders_new_loss and bool(count_lost(self._lost.given_up, start, run.offset))
 
     def _count_missing_records(self, previous: Run | None, run: Run, nearest: LostRange) -> int:
         """Count the records that are certainly lost between two runs of one transaction."""

@@ -31,6 +31,8 @@ class LostRanges:
                 self._add(gap.first, OPEN_END if gap.last + 1 == log.end else gap.last + 1)
         if may_be_short or _has_lost_end(log):
             self._add(log.end, OPEN_END)
+        #: The ranges that earlier rebuilds have given up. Their reports have named what they held.
+        self.given_up = log.given_up
         #: Retention has, or may have, removed offsets below this one.
         self.expired_below = log.first_restorable
 

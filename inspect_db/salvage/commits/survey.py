@@ -142,7 +142,7 @@ def _may_be_interleaved(runs: Runs, lost: LostRanges) -> bool:
 
     If it cannot continue, the log has lost its end there, and a broker has reused the offsets.
     """
-    lost_starts = {it.start for it in lost.ranges}
+    lost_starts = {it.start for it in lost.ranges} | {it.first for it in lost.given_up}
     unmarked = iter_runs(runs[runs["marker"] == NO_MARKER])
     interrupted = [run for run in unmarked if run.stop not in lost_starts]
     own_runs = group_runs(runs, [run.transaction for run in interrupted])

@@ -43,11 +43,13 @@ class Extent(NamedTuple):
     checked: bool
     #: Each record contains a right checksum, which proves its bytes, but not its place in the log.
     has_own_checksum: bool
+    #: Each record is a loss record. They count as markers, but belong to no transaction.
+    is_loss_record: bool
 
 
 # The NumPy type of each field of ``Extent``, in order. ``?`` is a boolean.
 EXTENT_DTYPE: Final = np.dtype(
-    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"???????"), strict=True))
+    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"????????"), strict=True))
 )
 Extents = NDArray[np.void]
 Mask = NDArray[np.bool_]
@@ -67,6 +69,11 @@ def get_last_offsets(extents: Extents) -> NDArray[np.uint64]:
 def drop_marker_only(extents: Extents) -> Extents:
     """The extents that have a record other than a transaction marker."""
     return extents[extents["marker_count"] < extents["record_count"]]
+
+
+def drop_loss_records(extents: Extents) -> Extents:
+    """The extents of the records that a broker has written."""
+    return extents[~extents["is_loss_record"]]
 
 
 def continues_previous(extents: Extents) -> Mask:
@@ -161,7 +168,7 @@ def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
     if older_release:
         mergeable &= extents["marker_count"] == 0
     merges_with_next = position[1:] == (position + length)[:-1]
-    for name in ("segment", "estimated", "checked", "has_own_checksum"):
+    for name in ("segment", "estimated", "checked", "has_own_checksum", "is_loss_record"):
         merges_with_next &= extents[name][1:] == extents[name][:-1]
     merges_with_next &= mergeable[1:] & mergeable[:-1]
     in_order = continues_previous(extents)

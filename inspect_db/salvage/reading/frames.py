@@ -39,7 +39,7 @@ from cursus.evidence.fs.bad_blocks import BadBlockError
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.vectorized import revisit
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
-from cursus.formats.segment import older_records
+from cursus.formats.segment import loss_record, older_records
 from cursus.formats.segment.columns import ExtendedColumns, record_prefix
 from cursus.formats.segment.later_records import (
     LAYOUTS,
@@ -305,7 +305,10 @@ class Segment:
         if isinstance(columns, ExtendedColumns):
             extents["has_own_checksum"] = columns.has_checksum
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
-        extents["transactional"] = reduce(np.logical_or, present)
+        if len(markers := np.flatnonzero(extents["marker_count"])):
+            producers = columns.producer_id.rows(markers)
+            extents["is_loss_record"][markers] = producers.equals(loss_record.PRODUCER)
+        extents["transactional"] = reduce(np.logical_or, present) & ~extents["is_loss_record"]
         extents["needs_decoding"] = (
             (columns.aggregate_version != 0)
             | columns.transaction_state.equals(b"aborted")

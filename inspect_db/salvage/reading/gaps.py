@@ -8,13 +8,14 @@ The reason tells the user whether records were lost. It depends on where the off
     in a segment whose log is gone   missing
     in unreadable bytes              damaged, or later_release for a newer record format
     in a changed record              damaged, as a gap of its own
+    in a long range of loss records  given_up
     elsewhere in a segment           compacted if the segment is, or else missing
 
 Source: docs/spec/segments.md, sections 12 and 13.
 """
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -22,6 +23,7 @@ from msgspec import structs
 
 from cursus.formats.metadata.log_start import Cause, Removal, StartRecord
 from cursus.formats.recovery.salvage_report import Gap, Reason
+from cursus.formats.segment.loss_record import Loss, clip_losses
 from cursus.replay.checks.log_start import explain_start
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.survey.partition_files import PartitionListing
@@ -127,3 +129,16 @@ class GapClassifier:
             return "later_release" if holes[next_index - 1].is_later_format else "damaged"
         # ``gaps_allowed`` marks a compacted segment.
         return "compacted" if segment.ref.gaps_allowed else "missing"
+
+
+def mark_given_up(gaps: Iterable[Gap], given_up: Sequence[Loss]) -> Iterator[Gap]:
+    """Give the parts of ``gaps`` inside these ascending ranges the reason ``given_up``."""
+    for gap in gaps:
+        first = gap.first
+        for part in clip_losses(given_up, gap.first, gap.last + 1):
+            if first < part.first:
+                yield Gap(first, part.first - 1, gap.reason)
+            yield Gap(part.first, part.last, "given_up")
+            first = part.last + 1
+        if first <= gap.last:
+            yield Gap(first, gap.last, gap.reason)

@@ -16,9 +16,10 @@ all records.
 found in them. A *deleted* segment is one that retention has renamed but not yet removed.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from itertools import compress, repeat
+from itertools import compress, pairwise, repeat
 
 import numpy as np
 
@@ -35,6 +36,7 @@ from cursus.formats.recovery.salvage_report import (
     Gap,
     LostKeys,
 )
+from cursus.formats.segment.loss_record import Loss, merge_losses, read_marker
 from cursus.formats.segment.record_checksums import Slot
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.log_start import read_start_record
@@ -68,7 +70,7 @@ from inspect_db.salvage.reading.frames import (
     read_extents,
     split_into_records,
 )
-from inspect_db.salvage.reading.gaps import GapClassifier
+from inspect_db.salvage.reading.gaps import GapClassifier, mark_given_up
 from inspect_db.salvage.reading.journal_segment import JournalSegment
 from inspect_db.salvage.reading.problems import list_known_ends, predates_manifests
 
@@ -136,6 +138,10 @@ class Log:
         # What backups have supplied, and why they could not supply more. ``backfill`` sets these.
         self.filled_ranges: list[FilledRange] = []
         self.fill_refusals: list[str] = []
+        #: Those ``filled_ranges`` that take the place of loss records.
+        self.put_back: list[FilledRange] = []
+        #: What stays empty of the long ranges with such records. It needs new loss records.
+        self.reopened: list[Loss] = []
         #: The aggregates whose lost events stay lost, because newer ones have their versions.
         self.overtaken_aggregates: set[str] = set()
         self.filled_holes: set[Hole] = set()
@@ -180,6 +186,30 @@ class Log:
     def first_restorable(self) -> int:
         """No backup and no journal may fill an offset below this one."""
         return find_first_restorable(self.gap_classifier.removals)
+
+    @property
+    def given_up(self) -> list[Loss]:
+        """The ascending ranges that earlier rebuilds have given up, and that no backup fills."""
+        return merge_losses(sorted([*self._read_losses(self.trusted_extents), *self.reopened]))
+
+    def _read_losses(self, extents: Extents) -> Iterator[Loss]:
+        """Yield the offset of each loss record, and each long range that has both its records."""
+        previous = None
+        for _, record in self.read_records(extents[extents["is_loss_record"]]):
+            loss = read_marker(record.transactional_id, record.transaction_marker, record.offset)
+            if loss is None:
+                continue
+            ends_long_range = loss.is_sparse and loss == previous and record.offset == loss.last
+            yield loss if ends_long_range else Loss(record.offset, record.offset, loss.reason)
+            previous = loss
+
+    def _list_long_ranges(self) -> list[Loss]:
+        """Only the loss records that border on a gap are read."""
+        if not (extents := self.trusted_extents)["is_loss_record"].any():
+            return []
+        precedes_gap = np.append(~continues_previous(extents), False)
+        borders = extents[precedes_gap | np.roll(precedes_gap, 1)]
+        return [it for it in self._read_losses(borders) if it.is_sparse]
 
     @property
     def begins_at_snapshots(self) -> bool:
@@ -320,6 +350,27 @@ class Log:
         self.add_backup_extents(backup.segments, extents, compacted=[])
         return extents
 
+    def replace_loss_records(self, backup: Log, offsets: Sequence[int], origin: str) -> None:
+        """Put the backup's records at these ascending offsets, which a rebuild has given up."""
+        long_ranges = [
+            it
+            for it in self._list_long_ranges()
+            if bisect_left(offsets, it.first) < bisect_right(offsets, it.last)
+        ]
+        borders = [offset for it in long_ranges for offset in (it.first, it.last)]
+        _, self.trusted_extents = self.split_at(borders)
+        ranges, self.reopened = sorted([*self.reopened, *long_ranges]), []
+        for loss in ranges:
+            inside = offsets[bisect_left(offsets, loss.first) : bisect_right(offsets, loss.last)]
+            self.reopened += [
+                Loss(before + 1, after - 1, loss.reason)
+                for before, after in pairwise([loss.first - 1, *inside, loss.last + 1])
+                if after - before > 1
+            ]
+        filled = group_filled_ranges(self.replace_from_backup(backup, offsets), origin)
+        self.filled_ranges += filled
+        self.put_back += filled
+
     def withdraw_copies(self, *, superseded: Sequence[int], lost: Sequence[int]) -> None:
         """Remove records from the log. The ``superseded`` offsets then count as compacted."""
         extents, _ = self.split_at(superseded)
@@ -396,7 +447,7 @@ class Log:
         """Recompute ``end`` and ``gaps`` from the trusted extents."""
         records_end = max(self.trusted_end, max(self.changed, default=-1) + 1)
         starts = (*self.gap_classifier.segment_bases, self.first_restorable)
-        self.end = max(self.hwm, records_end, *starts)
+        self.end = max(self.hwm, records_end, *starts, *(it.last + 1 for it in self.reopened))
         extents = self.trusted_extents
         if self._compacted_gaps:
             # Add the compacted ranges as extents, so that they are not classified again.
@@ -406,7 +457,9 @@ class Log:
             extents = np.concatenate([extents, removed])
             extents = extents[np.argsort(extents["offset"], kind="stable")]
         gaps = [*self._compacted_gaps, *self.gap_classifier.find_gaps(extents, self.end)]
-        self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
+        gaps.sort(key=lambda gap: gap.first)
+        empty = sorted([*self._list_long_ranges(), *self.reopened])
+        self.gaps = tuple(mark_given_up(gaps, empty) if empty else gaps)
 
     def _collect_extents(self, *, deleted: bool) -> Extents:
         """The extents of the live or of the deleted segments, in the order of the files."""

@@ -64,6 +64,22 @@ def withdraw_repeated_records(log: Log) -> None:
         log.withdraw_copies(superseded=offsets, lost=())
 
 
+def find_resent(log: Log, source: Log, copies: Extents, since: int) -> set[tuple[object, ...]]:
+    """Identify the records from offset ``since`` on that may repeat ``copies`` of another log."""
+    sequences, _ = _find_highest(source, copies)
+    later = _read_columns(log, log.slice_extents(since, layout.MAX_OFFSET)) if sequences else ()
+    return {identify(it) for part in later for it in _select_reusing(part, sequences, {}).records()}
+
+
+def find_last_events(log: Log) -> dict[bytes, tuple[int, ...]]:
+    """Return the highest version of each aggregate, and the offset after that event."""
+    last: dict[bytes, tuple[int, ...]] = {}
+    for it in _read_columns(log, log.trusted_extents[log.trusted_extents["needs_decoding"]]):
+        for key, event in blocks.find_highest_by_name(it.key, it.aggregate_version, it.offset + 1):
+            last[key] = max(event, last.get(key, event))
+    return last
+
+
 def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken) -> None:
     """Add the ``copies`` that the ``later`` records have overtaken to ``result``."""
     sequences, versions = _find_highest(log, copies)

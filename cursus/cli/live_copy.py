@@ -139,14 +139,15 @@ def _advise_on_refusal(log_dir: str, path: Path) -> Iterator[str]:
     if not (when := _format_update_time(path)):
         yield f"{check}: {verdict}"
         return
-    yield f"The copy stays as it was at {when}. Keep it, because a recovery may need it."
+    yield f"The copy stays as it was at {when}. Keep it, because a repair may need it."
     yield f"{check}: {verdict} --fill-from {quote(str(path))}"
     if _has_lost_topic(path):
         yield "Do not delete the topic, because its groups would lose their offsets."
+    repair = f"cursus repair --log-dir {quote(log_dir)} --from {quote(str(path))} --execute"
+    yield f"To repair it, stop the broker, and run, with the same --config: {repair}"
     yield (
-        "After `cursus repair`, also with --accept-loss, the updates go on by themselves. If they "
-        "are still refused then, or if you recover the log directory or leave it as it is, begin a "
-        "new copy in an empty directory. Keep this one until then."
+        "The updates then go on by themselves. Only if you take other steps, or if no repair is "
+        "needed, begin a new copy in an empty directory. Keep this one until then."
     )
 
 
@@ -178,6 +179,13 @@ def _list_warnings(copy: LiveCopy) -> Iterator[str]:
 
 
 def _describe_omissions(copy: LiveCopy) -> Iterator[str]:
+    if copy.kept:
+        yield (
+            f"warning: the earlier state of the copy stays in {copy.kept}, because it has data "
+            "that the repaired log directory lacks. Delete that directory yourself when you no "
+            "longer need it. To see that data, and how to save it, run: "
+            f"inspect-db verdict {quote(copy.log_dir)} --fill-from {quote(str(copy.kept))}"
+        )
     if copy.strays:
         yield (
             f"warning: the copy leaves out {format_names(copy.strays)}, which the broker does not "

@@ -6,6 +6,7 @@
     a/backup/            an ordinary backup
     a/state.json         what the copier remembers of it; only a finished side has this file
     b/...                the *spare* side, which is one update older, or half updated
+    kept-TIME/           an earlier backup with data that a repair has given up; never deleted
 
 The backup is one level below the link, because no command takes a link for a log directory.
 
@@ -36,7 +37,7 @@ STATE: Final = "state.json"
 UNFINISHED: Final = "unfinished.json"
 #: The broker's metrics look for a live copy under this name in ``backup_series_dir``.
 NAME_IN_SERIES: Final = "live"
-#: For the steps after a recovery or a restore, which no live copy follows.
+#: For the steps after a restore or a recovery with new offsets, which no live copy follows.
 NEW_COPY_ADVICE: Final = (
     "If you keep a live copy, begin a new one in an empty directory, point the link "
     f"`{NAME_IN_SERIES}` of your series to it, and keep the old until then."

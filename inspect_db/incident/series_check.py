@@ -1,7 +1,8 @@
 """Compute verdicts for ``cursus backup --series``, which runs this module as a child process.
 
 ``cursus.backup.series.checks`` is the other side. The settings arrive through a pipe, so that they
-can come from the broker's variables without appearing in an argument or a file.
+can come from the broker's variables without appearing in an argument or a file. After a repair, a
+series and a live copy also ask for the surplus of an earlier copy (``cursus.backup.surplus``).
 """
 
 import time
@@ -31,12 +32,51 @@ from inspect_db.check.renames import view_without
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.failure import Failure
 from inspect_db.incident import verdict
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.backups.copies import open_backup
+from inspect_db.salvage.leftover_search import list_leftovers, list_removals
 
 
 def main() -> None:
     """Answer one request of the parent."""
     parent = connect_to_parent()
     parent.send(compute_verdict(**parent.receive()))
+
+
+def answer_surplus() -> None:
+    """Answer one request of ``cursus.backup.surplus``."""
+    parent = connect_to_parent()
+    parent.send(compute_surplus(**parent.receive()))
+
+
+def compute_surplus(old: str, new: str) -> dict[str, Any]:
+    """Find out what the backup ``old`` has that ``new`` lacks. No setting can change that."""
+    try:
+        with (
+            explain_thread_limit(Failure),
+            open_and_check(new) as (evidence, plan),
+            open_backup(old) as backup,
+        ):
+            view = view_without(evidence, [layout.CHECKSUM_LIST], renames=())
+            return _compare(DirectorySalvage(view, plan, [backup]).check_journal())
+    except (Failure, OSError) as error:
+        return {"error": str(error)}
+
+
+def _compare(salvage: DirectorySalvage) -> dict[str, Any]:
+    (comparison,), scrub = salvage.backup_comparisons, salvage.scrub
+    if comparison.has_only_other_logs:
+        return {"kind": "other_store"}
+    leftovers, removals = list_leftovers(salvage, after_filling=False), list_removals(salvage)
+    if scrub.repaired or any(it.taken.total() for it in salvage.backup_use.values()):
+        return {"kind": "restorable"}
+    deliberate = [it for it in removals if it.was_removed_on_purpose]
+    has_more = any(it not in deliberate for it in leftovers) or scrub.doubts_directory
+    return {
+        "kind": "unrestorable" if has_more else "none",
+        "compared": scrub.comparisons[0].compared,
+        "removed_topics": sorted({it.topic for it in deliberate}),
+    }
 
 
 def compute_verdict(

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -20,14 +21,16 @@ from cursus.backup.live.state import write_document
 from cursus.console.shell import quote
 from cursus.evidence.fs.directory_lock import lock_folder
 from cursus.evidence.fs.identity import is_inside
-from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES, find_side
-from cursus.evidence.refusal import REFUSAL, continues_copy, read_losses
-from cursus.evidence.repair.plan import Repair
+from cursus.evidence.live_copy import BACKUP, CURRENT, SIDES, STATE
+from cursus.evidence.refusal import REFUSAL, read_losses
+from cursus.formats.recovery.series_names import format_time
 from cursus.host.access import Account, can_write_in
 from cursus.host.mounts import is_mount_point
 from cursus.storage.disk.durable import Durable
 
 _NEW_LINK: Final = layout.temporary_file_name(CURRENT)
+_KEEP: Final = "keep.json"
+_KEPT_PREFIX: Final = "kept-"
 #: An update waits this long for another one, or for a reader.
 LOCK_SECONDS = 20.0
 
@@ -115,6 +118,26 @@ class CopyDirectory:
         trees.sync_folders(self._disk, str(self.path))
         self._has_had_copy = True
 
+    def keep(self, side: Path) -> None:
+        """Durably note that no update may overwrite the backup of this side."""
+        write_document(self._disk, side / _KEEP, "no update overwrites this backup")
+
+    def set_aside(self, side: Path) -> Path | None:
+        """Move the backup out of a locked spare side if it must be kept, and return its path."""
+        if not (side / _KEEP).exists():
+            return None
+        target = None
+        if (side / BACKUP).exists():
+            seconds = count(int((side / _KEEP).stat().st_mtime))
+            paths = (self.path / f"{_KEPT_PREFIX}{format_time(it)}" for it in seconds)
+            target = next(it for it in paths if not os.path.lexists(it))
+            self._disk.rename(str(side / BACKUP), str(target))
+            trees.sync_folders(self._disk, str(self.path), [side.name])
+        for name in (STATE, _KEEP):
+            trees.discard(self._disk, str(side / name))
+        trees.sync_folders(self._disk, str(side))
+        return target
+
     @contextmanager
     def remember_losses(self) -> Iterator[Mapping[str, str]]:
         """Yield the losses that have stopped the updates, and add those of a new refusal."""
@@ -125,25 +148,6 @@ class CopyDirectory:
             if error.reasons.keys() - known.keys():
                 write_document(self._disk, self.path / REFUSAL, {**error.reasons, **known})
             raise
-
-
-def can_follow_repair(backup: str, repair: Repair) -> bool:
-    """If ``backup`` is that of a live copy, will its updates accept the repaired logs?
-
-    They do if each log begins with its copy, or was only compacted since and has not been refused.
-    """
-    if (side := find_side(os.path.realpath(backup))) is None:
-        return True
-    with suppress(OSError):  # an update reports this
-        refused = read_losses(side.parent)
-        for log in repair.originals.logs:
-            path, copied = log.entry.path, Path(backup, log.entry.path)
-            is_resized = copied.exists() and copied.stat().st_size != log.entry.size
-            if is_resized and repair.get_scan(log).segment.gaps_allowed and path not in refused:
-                continue
-            if not continues_copy(Path(backup), path, repair.view):
-                return False
-    return True
 
 
 @contextmanager

@@ -12,6 +12,9 @@ Each loss is remembered by the path of its file or topic, such as ``orders/``, u
 succeeds. None of the broker's work excuses such a path, because compaction or a new topic with the
 same name would soon make the loss look like that work. Only an operator can accept a lost log.
 
+A repair replaces the logs that it mends, while the broker is stopped. The copy may have the damaged
+version of such a log, so only a comparison of the records can decide about it (``update``).
+
 A *run* lasts from a start of the broker to its stop.
 """
 
@@ -28,6 +31,7 @@ from cursus.backup.copy_files import BackupError
 from cursus.backup.live import rewrites
 from cursus.backup.live.source import UpdateSource
 from cursus.backup.live.state import CopiedFile, CopiedTopic, State, classify, identify, take_stamp
+from cursus.backup.surplus import Surplus
 from cursus.catalogue.findings import FormatError
 from cursus.evidence.refusal import format_losses
 from cursus.formats.metadata import manifest
@@ -42,6 +46,9 @@ _GONE: Final = "is gone, but the broker has not removed it"
 _UNRECORDED: Final = "is gone, and so is the start record that would say whether it has expired"
 _DAMAGED_MARKER: Final = "is gone or corrupt, and a broker needs this marker"
 _UNDECLARED: Final = f"is not declared, because {layout.MANIFEST} has lost the topic"
+OTHER_STORE: Final = (
+    "the log directory was emptied, restored, moved or given new offsets, or is another one"
+)
 _WENT_BACK: Final = f"has earlier settings, because {layout.MANIFEST} has gone back"
 
 
@@ -70,6 +77,22 @@ def refuse_losses(reasons: Mapping[str, str | None]) -> None:
         raise RefusedError(format_losses(found), found)
 
 
+def check_surplus(found: Surplus, doubts: Mapping[str, str]) -> bool:
+    """Return whether the old side must be kept, or refuse to follow a repaired directory.
+
+    After a rebuild, there are no ``doubts``. Nothing else excuses what the copy has more.
+    """
+    if found.kind == "unknown":
+        raise BackupError(f"the repaired directory cannot be compared with it: {found.error}")
+    if found.kind != "none":
+        refuse_losses(doubts)
+    if found.kind == "other_store":
+        raise RefusedError(OTHER_STORE)
+    if found.kind == "restorable":
+        raise RefusedError("the copy has records that the log directory lacks since its repair")
+    return found.kind == "unrestorable" or bool(found.removed_topics)
+
+
 def is_topic_path(path: str) -> bool:
     """Is this the path of a lost topic, and not of a lost file?"""
     return path.endswith("/")
@@ -80,9 +103,7 @@ def require_same_store(old: State, source: UpdateSource) -> None:
     known = old.topics.get(layout.INTERNAL_TOPIC)
     found = source.directories.get(layout.INTERNAL_TOPIC)
     if found is None or (known and known.directory != identify(found)):
-        raise RefusedError(
-            "the log directory was emptied, restored, recovered or moved, or is another one"
-        )
+        raise RefusedError(OTHER_STORE)
 
 
 class Rules:
@@ -117,6 +138,10 @@ class Rules:
         }
         #: The files that were lost before, and are accepted only if they are continued.
         self.lost_files = dict(self._list_lost_files())
+        #: The logs that are refused unless a repair has mended them, each with the reason.
+        self.doubts: dict[str, str] = {}
+        #: Has the copy logs whose loss an operator has accepted?
+        self.has_given_up_logs = False
 
     # -- topics --------------------------------------------------------------------------
 
@@ -261,6 +286,7 @@ class Rules:
         unknown = {log for log, cause in causes.items() if cause == "unknown"}
         lost |= {log for log in unknown if layout.index_of_log(log) in files}
         accepted = {log for log, cause in causes.items() if cause == "accepted_loss"}
+        self.has_given_up_logs = not accepted.isdisjoint(old.files)
         still_absent = self.lost_files.keys() - files.keys() - accepted
         refuse_losses(dict.fromkeys(lost, _GONE) | {it: self.lost_files[it] for it in still_absent})
         # If the copy has followed a broker that keeps start records, one of them has vanished along
@@ -323,7 +349,24 @@ class Rules:
         """Refuse unless a broker has rewritten these files. The values are their new copies."""
         paths = list(filter(self._must_continue, replaced))
         active = {logs[-1] for logs in _group_logs(self._old.files).values()} if paths else set()
-        refuse_losses({it: self._find_loss(it, replaced[it], it in active) for it in paths})
+        self.refuse_unless_mended(
+            {it: self._find_loss(it, replaced[it], it in active) for it in paths}
+        )
+
+    def refuse_unless_mended(self, reasons: Mapping[str, str | None]) -> None:
+        """Refuse these replaced files, unless a repair can have written each of them."""
+        found = {path: why for path, why in reasons.items() if why}
+        if not all(map(self._may_be_mended, found)):
+            refuse_losses(found | self.doubts)
+        self.doubts = found | self.doubts
+
+    def _may_be_mended(self, path: str) -> bool:
+        name = classify(path)
+        is_application_log = (
+            name.kind is FileKind.SEGMENT_LOG and name.topic != layout.INTERNAL_TOPIC
+        )
+        is_new_file = identify(self._source.files[path]) != self._old.files[path].stamp.identity
+        return is_application_log and is_new_file and not self._is_same_run
 
     def _find_loss(self, path: str, new: Path, was_active: bool) -> str | None:
         """Return why a file that is not continued is lost, or ``None`` if a broker rewrote it.

@@ -49,7 +49,7 @@ class Adviser:
             lacks_records=lacks_records or any(check.lacks_records for check in results),
             has_changes=any(check.changed for check in results),
         )
-        yield from report.format_way_to_new_series(self.request)
+        yield from report.format_way_out(self.request)
 
     def advise_on_removal(self, *, is_deleting: bool) -> Iterator[str]:
         """Say how, and for how long, a deleted topic can be restored."""
@@ -57,6 +57,11 @@ class Adviser:
         if keep != 1 or not is_deleting:
             command = self._format_verdict(self.folder.locate(self.references))
         return report.format_way_back(keep, command)
+
+    def advise_on_kept(self, kept: Sequence[Member], folder: Path) -> Iterator[str]:
+        """Say what to do with the backups that are set aside in ``folder`` after a repair."""
+        command = self._format_verdict([folder / item.name for item in kept])
+        return report.format_kept(kept, folder, command)
 
     def advise_on_old_series(self, new: Member, sources: Sequence[Member]) -> Iterator[str]:
         """Say what the ``sources`` could still restore, once a series has begun with ``new``."""

@@ -5,7 +5,8 @@ Beside the backups, the folder has::
     last-run.json              the result of the last run; see ``status``
     series.json                see :class:`SeriesState`
     being-deleted/             a backup while it is deleted, so that no half passes for a backup
-    series-2030-01-31T030000Z/ the backups of an earlier series, which are never deleted
+    series-2030-01-31T030000Z/ backups that are never deleted: those of an earlier series, or
+                               with data that a repair has given up
 
 All methods can raise ``OSError``.
 """
@@ -162,18 +163,22 @@ class SeriesFolder:
             return None
         if os.path.lexists(self.path / first.name):
             self.name_backup(first, Grade.GOOD)
-        target = self.locate_old_series(first)
-        if state.unfinished.old:
-            # A killed run of root may have left it empty, and still without its owner.
-            with suppress(OSError):
-                self._disk.remove_directory(str(target))
-            trees.make_folders(self._disk, str(self.path), [target.name], self._attributes)
-            for name in state.unfinished.old:
-                if os.path.lexists(self.path / name):
-                    self._disk.rename(str(self.path / name), str(target / name))
-            self._sync(target.name)
+        target = self.set_aside(state.unfinished.old, first) if state.unfinished.old else None
         self.write_state(msgspec.structs.replace(state, unfinished=None))
-        return target if state.unfinished.old else None
+        return target
+
+    def set_aside(self, names: Sequence[str], successor: Member) -> Path:
+        """Durably move backups out of the series, and return their new folder."""
+        target = self.locate_old_series(successor)
+        # A killed run of root may have left it empty, and still without its owner.
+        with suppress(OSError):
+            self._disk.remove_directory(str(target))
+        trees.make_folders(self._disk, str(self.path), [target.name], self._attributes)
+        for name in names:
+            if os.path.lexists(self.path / name):
+                self._disk.rename(str(self.path / name), str(target / name))
+        self._sync(target.name)
+        return target
 
     def read_state(self) -> SeriesState:
         """Read the state. Raises :class:`BackupError` if its file is unusable."""

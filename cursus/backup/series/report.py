@@ -39,9 +39,14 @@ class Commands(NamedTuple):
 
 
 def format_success(
-    new: Member, checks: Sequence[Check], references: Sequence[Member], gaps: Sequence[OffsetGap]
+    new: Member,
+    checks: Sequence[Check],
+    references: Sequence[Member],
+    gaps: Sequence[OffsetGap],
+    *,
+    may_differ: bool = False,
 ) -> Iterator[str]:
-    """Yield the lines for a good backup."""
+    """Yield the lines for a good backup. It ``may_differ`` from a reference after a repair."""
     is_damaged = any(item.grade is Grade.DAMAGED for item in references)
     yield f"{'The new' if is_damaged else 'OK: the'} backup {new.name} is good."
     if is_damaged:
@@ -49,7 +54,7 @@ def format_success(
     elif references:
         records = format_quantity(sum(check.compared for check in checks), "record")
         names = " and ".join(item.name for item in references)
-        yield f"Compared {records} with {names}, and none differs."
+        yield f"Compared {records} with {names}{'' if may_differ else ', and none differs'}."
     else:
         yield "The series has no earlier good backup to compare with."
     if gaps:
@@ -134,25 +139,30 @@ def format_failure(
 def format_restore(request: Request) -> str:
     """Name the likely cause of a failure, which the verdict does not count as a loss."""
     return (
-        "The log directory records a restore or a recovery since the last good backup. If you "
-        f"want to keep that state, run: {request.format_new_series_command()}"
+        "The log directory has been restored or got new offsets since the last good backup. If "
+        f"you want to keep that state, run: {request.format_new_series_command()}"
     )
 
 
-def format_way_to_new_series(request: Request) -> Iterator[str]:
+def format_way_out(request: Request) -> Iterator[str]:
     """Say how the failures end."""
+    yield f"To repair it, stop the broker, and run: {request.format_repair_command()}"
     if request.new_series:
-        yield "A new series cannot accept this damage. Follow those steps, and then try again."
+        yield "A new series cannot accept this damage. After a repair, none is needed."
     else:
-        command = request.format_new_series_command()
         yield (
-            "Every run fails until you have followed those steps. If `cursus repair` puts the "
-            "records back, run the backup again right after it."
+            "Every run fails until then, and the next one passes by itself. Only if you take other "
+            f"steps, or if no repair is needed, run: {request.format_new_series_command()}"
         )
-        yield (
-            "After `cursus repair --accept-loss` or any other steps, if there are none, or if that "
-            f"run fails too, run: {command}"
-        )
+
+
+def format_kept(kept: Sequence[Member], folder: Path, verdict: str) -> Iterator[str]:
+    """Say why these backups have left the series."""
+    yield (
+        f"Moved {join_first([item.name for item in kept])} to {folder}, because no repair can put "
+        "back some of the data there. Delete that directory yourself when you no longer need it."
+    )
+    yield f"To see that data, and how to save it, run: {verdict}"
 
 
 def format_refused_series(new: Member, checks: Sequence[Check]) -> Iterator[str]:

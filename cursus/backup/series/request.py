@@ -54,6 +54,20 @@ class Request:
                 return self.config_file
         return None
 
+    def format_repair_command(self) -> str:
+        """Return the command that repairs the log directory with the copies in this folder."""
+        words = ["cursus repair"]
+        configured: Mapping[str, Any] = {}
+        if config := self.find_config_for_verdict():
+            words.append(f"--config {quote(config)}")
+            with suppress(ConfigError):
+                configured = load_to_predict(config, strict=True).explicit
+        if configured.get("log_dir") != self.log_dir:
+            words.append(f"--log-dir {quote(self.log_dir)}")
+        if configured.get("backup_series_dir") != self.folder:
+            words.append(f"--from {quote(self.folder)}")
+        return " ".join([*words, "--execute"])
+
     def format_new_series_command(self) -> str:
         """Return the command that begins a new series in this folder."""
         config = f" --config {quote(self.config_file)}" if self.config_file else ""

@@ -6,7 +6,7 @@ server forks a process that runs the command in the same way as the installed sc
 A script passes on no signals. :class:`WarmProcess` is for a command that must receive them.
 
 With the variable ``WARM_BROKERS``, the server also forks the two private brokers of a recovery,
-whose imports take most of its time.
+and the inspector of a repair, whose imports take most of their time.
 """
 
 import atexit
@@ -48,6 +48,9 @@ IMPORTED_LATER = [
     "inspect_db.cli.recover",
     "inspect_db.recovery.run",
     "cursus.cli.replace",
+    "cursus.cli.repair",
+    "inspect_db.recovery.repair_child",
+    "inspect_db.recovery.summary",
     "inspect_db.load",
     "inspect_db.salvage",
     "inspect_db.incident.assess",
@@ -153,6 +156,25 @@ class _WarmBroker(WarmProcess):
         self.send_signal(signal.SIGTERM)
 
 
+def _fork_inspector(module: str, function: str):
+    """Stands in for the ``start_child`` of ``cursus repair``."""
+    (from_child, stdout), (stdin, to_child), parent = os.pipe(), os.pipe(), os.getpid()
+    if (pid := os.fork()) == 0:
+        try:
+            os.dup2(stdin, 0)
+            os.dup2(stdout, 1)
+            os.closerange(3, 256)  # among them is the lock of the log directory
+            sys.argv = [module, str(parent)]
+            getattr(sys.modules[module], function)()
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    os.close(stdin)
+    os.close(stdout)
+    return sys.modules["cursus.host.processes"].Child(from_child, to_child, pid, None)
+
+
 def serve(address: str) -> None:
     """Run commands until the test ends, however it does."""
     for module in [*COMMANDS.values(), *IMPORTED_LATER]:
@@ -199,6 +221,7 @@ def run(link: socket.socket) -> None:
     if "WARM_BROKERS" in os.environ:
         launcher = sys.modules["cursus.server.child_launcher"]
         launcher.subprocess = SimpleNamespace(Popen=partial(_WarmBroker, address))
+        sys.modules["cursus.backup.repair.inspector"].start_child = _fork_inspector
     sys.stdin = open(0, encoding="utf-8", closefd=False)
     terminal = os.isatty(1)
     sys.stdout = io.TextIOWrapper(open(1, "wb", closefd=False), "utf-8", line_buffering=terminal)

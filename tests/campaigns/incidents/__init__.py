@@ -12,8 +12,9 @@ directory, and ``invariants`` compares the salvage with the ledger, the files an
 For the verdict's advice, ``days`` runs the ``application``, ``scenarios`` damages its directory,
 and ``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
 broker (``service``), and the modules ``*_invariants`` compare the result with the ledger.
-``witnesses`` has the incidents beside two backups, and ``retention`` those after purges and changed
-limits. ``pairs`` adds further accidents, and compares only the verdicts::
+The operator adds ``--accept-loss`` only when ``cursus repair`` asks for it. ``witnesses`` has the
+incidents beside two backups, and ``retention`` those after purges and changed limits. ``pairs``
+adds further accidents, and compares only the verdicts::
 
     cd tests && python -m campaigns.incidents.advice --first 0 --count 500
     cd tests && python -m campaigns.incidents.advice --first 1000000 --count 500

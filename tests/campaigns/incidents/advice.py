@@ -3,7 +3,8 @@
 Every lost, skipped or redelivered record must lie within the verdict's figures, and a recovery that
 is called complete must have every record. Only what no file shows is exempt (``hidden.py``). In a
 whole run, the verdict must name the causes of 90% of the incidents that have left a trace. If only
-logs with checksums are damaged, a repair from a fresh copy must restore every byte.
+logs with checksums are damaged, a repair from a fresh copy must restore every byte. No record moves
+unless the manifest is in no copy, and a repair ends the alarm (``offset_invariants.py``).
 
     seeds from   incidents
     0            one or two accidents, with up to two backups (``scenarios.py``)
@@ -13,7 +14,8 @@ logs with checksums are damaged, a repair from a fresh copy must restore every b
     2,000,000    the first and the last kind, in histories whose groups grow between the backups
 
 Without a restart or changed bytes, every fifth seed mixes kinds of retention (``retention.py``).
-To see one incident and its verdict, pass ``--first 17 --count 1 --show``.
+To see one incident and its verdict, pass ``--first 17 --count 1 --show``. With ``--log FILE``,
+each line has a digest of the surviving records, by which two releases can be compared.
 """
 
 import argparse
@@ -23,12 +25,12 @@ import subprocess
 import tempfile
 from functools import lru_cache
 from pathlib import Path
-from random import Random
 
 from campaigns.incidents import (
     access_invariants,
     copy_invariants,
     figure_invariants,
+    offset_invariants,
     repair_invariants,
     restarts,
     retention,
@@ -38,7 +40,7 @@ from campaigns.incidents import (
 )
 from campaigns.incidents import advice_invariants as invariants
 from campaigns.incidents.days import PER_HISTORY, is_witnessed, run_days
-from campaigns.incidents.exemptions import AfterRestart, InAdvice
+from campaigns.incidents.exemptions import AfterRestart, InAdvice, KeptOffsets
 from campaigns.incidents.recovery import (
     Operator,
     changes_the_broker,
@@ -94,11 +96,7 @@ def check_seed(result, show=False, only=WEIGHTS, checksums=False):
             scenario.remove_from_backups(topic)
             (work := Path(name, "again")).mkdir()
             operator = Operator(work, scenario)
-        operator.commits_offsets = Random(f"commits {result.seed}").random() < 0.75
-        counts["with --commit-offsets"] += operator.commits_offsets
-        yield from _check(scenario, operator, counts)
-        if isinstance(scenario, retention.RetentionScenario) and scenario.lost_head:
-            yield from retention.the_advice_ends_the_alarm(operator, counts)
+        yield from _check(scenario, operator, result)
         yield from repair_invariants.a_fresh_copy_undoes_the_damage(
             scenario, Path(name, "repair"), counts
         )
@@ -150,8 +148,8 @@ def _outcome(scenario, logs):
     return witness_invariants.as_written(scenario, resume_application(logs, scenario.ledger), logs)
 
 
-def _check(scenario, operator, counts):
-    verdict = operator.ask()
+def _check(scenario, operator, result):
+    verdict, counts = operator.ask(), result.counts
     yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
     if isinstance(scenario, retention.RetentionScenario):
@@ -186,7 +184,8 @@ def _check(scenario, operator, counts):
         yield from invariants.all_commands_agree(verdict, operator)
     counts.update(f"figures: {row['precision']}" for row in impact)
     yield from invariants.no_figure_is_needlessly_unknown(scenario, impact)
-    if scenario.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
+    counts[f"remedy: {verdict['remedy']}"] += 1
+    if scenario.expects and verdict["remedy"] in {"rebuild", "recover"}:
         counts[f"expectations: {scenario.expects}"] += 1
         yield from access_invariants.expectations_open_nothing_silently(scenario, operator)
     # Beside an older backup, every verdict has offers, and a second recovery takes long.
@@ -198,6 +197,8 @@ def _check(scenario, operator, counts):
     )
     announces_doubt = figure_invariants.announces_doubt(verdict, operator)
     results = operator.follow(verdict["way_out"])
+    yield from offset_invariants.the_alarm_ends(scenario, operator)
+    lost_offsets = offset_invariants.read_lost_offsets(operator)
     if witnessed:
         witness_invariants.restore_orphans(scenario, verdict, operator)
         yield from witness_invariants.the_chosen_records_are_served(
@@ -207,16 +208,15 @@ def _check(scenario, operator, counts):
     if operator.recovered:
         counts["recoveries"] += 1
         counts["recoveries: complete"] += operator.recovered.report["complete"]
-        if operator.commits_offsets:
-            counts["recoveries with --commit-offsets"] += 1
-            counts["recoveries with --commit-offsets: owner's step"] += False in results
         yield from figure_invariants.the_result_is_predicted(
             verdict, announces_doubt, operator.recovered.report
         )
         yield from time_invariants.a_recovery_keeps_the_times(scenario, operator, counts)
-        yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
+        if not operator.recovered.keeps_offsets:
+            yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
     counts["repairs"] += operator.has_repaired
+    counts["repairs with --accept-loss"] += bool(operator.refusal)
     counts.update(filter(None, [operator.killed]))
     offers = [item for item in verdict["offers"] if item["kind"] not in {*MACHINE, KEEP}]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
@@ -227,7 +227,14 @@ def _check(scenario, operator, counts):
     gains = operator.accept(offers)
     gains.values |= copy_invariants.read_held_back_events(scenario, operator)
     outcomes = {with_owner: _outcome(scenario, logs) for with_owner, logs in results.items()}
-    yield from figure_invariants.the_commands_agree(scenario, verdict, operator, outcomes)
+    final = outcomes[True]
+    result.survivors = offset_invariants.summarise_survivors(final)
+    yield from offset_invariants.no_record_moves(scenario, final, operator, counts)
+    yield from offset_invariants.each_lost_offset_stays_empty(
+        scenario, final, operator, lost_offsets, counts
+    )
+    yield from offset_invariants.consent_is_asked_only_for_a_loss(scenario, final, operator)
+    yield from figure_invariants.the_commands_agree(scenario, verdict, operator, final)
     for with_owner, outcome in outcomes.items():
         found = [
             *invariants.nothing_is_invented(scenario, outcome),
@@ -274,6 +281,8 @@ def _check(scenario, operator, counts):
                     scenario, outcome, recovered, offers
                 )
         yield from found
+    if not changing:
+        offset_invariants.the_next_backup_passes(scenario, operator, counts)
 
 
 def measure_ratios(counts):
@@ -286,7 +295,7 @@ def measure_ratios(counts):
 CAMPAIGN = Campaign(
     "campaigns.incidents.advice",
     check_seed,
-    [*InAdvice, *AfterRestart],
+    [*KeptOffsets, *InAdvice, *AfterRestart],
     default_count=500,
     per_history=PER_HISTORY,
     measure_ratios=measure_ratios,

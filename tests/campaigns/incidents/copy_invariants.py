@@ -80,7 +80,7 @@ def _records(scenario):
 def read_held_back_events(scenario, operator):
     """Return the events after a changed one without a copy that the recovery's salvage has."""
     gaps = [change.entry for change in scenario.uncopied if change.entry.version]
-    files = operator.work.glob("*-salvage/*.jsonl") if gaps else ()
+    files = operator.work.glob("**/*-salvage/**/*.jsonl") if gaps else ()
     saved = {json.loads(line)["value"] for it in files for line in it.read_text().splitlines()}
     return saved & {
         entry.value

@@ -58,6 +58,16 @@ class AfterRestart(Exemption):
     OVERTAKEN_EVENTS = "events of a backup stay lost, because new events have their versions"
 
 
+class KeptOffsets(Exemption):
+    NO_MANIFEST = "offsets change, because neither the directory nor a copy has a manifest"
+    RESTORED_ORPHAN = "offsets change in a topic that the operator brings back with cursus restore"
+    UNSEEN_END = "new records will reuse lost offsets, because no file shows that the end is lost"
+    UNSEEN_LOSS = "a lost offset is not listed, because no file shows its loss"
+    REUSED_BEFORE = "an old offset names another record, because a broker had reused it before"
+    BEFORE_A_TRUNCATION = "offsets name other records, because the files predate a truncation"
+    BACKUP_DIFFERS = "the verdict is not clean beside a backup with other records or bytes"
+
+
 class InAdvice(Exemption):
     HIDDEN_LOSS = "a figure is too low or absent, by what an accident without a trace has hit"
     HIDDEN_BUT_COMPLETE = "a recovery is called complete after a loss without a trace"

@@ -6,23 +6,18 @@ Each yields a message for each violation.
 import re
 from collections import Counter
 
-from campaigns.incidents.advice_invariants import LOST, bounds, facts
+from campaigns.incidents.advice_invariants import LOST, bounds
 from campaigns.incidents.exemptions import InAdvice
 
 #: The kinds of ``missing`` in the report of a recovery that are about lost records.
 MISSING_RECORDS = ("changed", "lost", "possibly_lost", "doubtful", "left_out")
 
 
-def the_commands_agree(scenario, verdict, operator, outcomes):
-    """Yield each count on which the commands disagree.
-
-    ``outcomes`` has the result of the recovery steps with the owner's step (True) and without it.
-    """
+def the_commands_agree(scenario, verdict, operator, outcome):
+    """Yield each count on which the commands disagree."""
     if operator.recovered:
-        report = operator.recovered.report
-        yield from _records_read_again(scenario, verdict["way_out"], report["steps"], outcomes)
         yield from _lost_records(verdict["impact"], operator.recovered)
-        yield from _records_afterwards(operator, outcomes[True])
+        yield from _records_afterwards(operator, outcome)
         yield from _records_now(scenario, operator.plan_of_replace)
 
 
@@ -52,23 +47,6 @@ def _numbers(pattern, text):
     return [int(number.replace(",", "")) for number in re.findall(pattern, text)]
 
 
-def _spared(steps):
-    """What the owner's step spares the groups."""
-    texts = (it["without"] for it in steps if it["owner"])
-    return sum(_numbers(r"up to ([\d,]+)", " ".join(texts)))
-
-
-def _records_read_again(scenario, way_out, steps, outcomes):
-    announced, reported = _spared(way_out), _spared(steps)
-    if announced != reported:
-        yield f"the owner's step saves {announced} records in the verdict, {reported} in recover"
-    # After another accident, a group's offset can be above records that it has not processed.
-    if False in outcomes and all(accident.harmless for accident in scenario.accidents):
-        again = {key: facts(scenario, it)["read_again"].total() for key, it in outcomes.items()}
-        if (true := again[False] - again[True]) != reported:
-            yield f"the owner's step saves {true} records, not {reported}"
-
-
 def _lost_records(impact, recovery):
     rows = [bounds(row) for row in impact if row["measure"] in LOST]
     if recovery.report["complete"] and (least := sum(low for low, _ in rows)):
@@ -94,7 +72,8 @@ def _records_afterwards(operator, outcome):
     if reported != served or report["records"] != served.total():
         yield f"recover counts {dict(reported)}, but the broker serves {dict(served)}"
     planned = _numbers(r"Readable records: [\d,]+ now, ([\d,]+) afterwards", plan)
-    if planned != [served.total()] and (planned or not interrupted):
+    has_no_plan = interrupted or operator.has_repaired
+    if planned != [served.total()] and (planned or not has_no_plan):
         yield f"replace counts {planned} records afterwards, but the broker serves {served.total()}"
     for topic, count in re.findall(r"^ +(\w+): \d+ now, (\d+) afterwards", plan, re.MULTILINE):
         if int(count) != served[topic]:

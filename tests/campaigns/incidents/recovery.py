@@ -8,22 +8,23 @@ step.
 import json
 import os
 import random
+import re
 import shlex
 import shutil
 import signal
 import subprocess
-import sys
 import tarfile
 import time
 from collections import Counter, defaultdict
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from contextlib import chdir, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from server.running import free_port
-from support.warm_commands import warm_commands
+from support.warm_commands import WarmProcess, warm_commands
 
 from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Entry
 from campaigns.incidents.days import OFFSETS, Days, make_settings, run_days
@@ -31,6 +32,7 @@ from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import FaultScenario
 from campaigns.incidents.service import systemctl
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.incident.way_out import ACCEPT_INCOMPLETE
 
@@ -38,6 +40,12 @@ from inspect_db.incident.way_out import ACCEPT_INCOMPLETE
 NEW_RECORDS = 70
 #: If root runs the campaign, the broker's directory can belong to this account.
 NOBODY = 65534
+#: The old files of each rebuild, in the archive that ``cursus repair`` chooses.
+_REBUILT = "cursus-repairs/logs/rebuild-*/damaged"
+
+
+def _without_lock(files):
+    return {name: file for name, file in files.items() if name != layout.LOG_DIR_LOCK}
 
 
 def changes_the_broker(command):
@@ -50,15 +58,15 @@ class Operator:
 
     #: Has a backup changed after its checksums were written?
     has_rotten_backup = False
-    #: A person takes the printed steps, whereas a released script takes those of ``way_out``.
-    commits_offsets = False
 
     def __init__(self, work: Path, scenario, *, has_archives=True):
         self.work, self.logs = work, work / "logs"
         #: The command that is still to be killed, and how the operator reacts.
         self.victim, self.asks_again, self.delay = scenario.interruption
         self.killed, self.has_repaired = None, False
-        #: What `recover` and `replace` have printed, if the recovery steps include them.
+        #: The remedy of the last verdict, and the text with which `cursus repair` has named a loss.
+        self.remedy = self.refusal = None
+        #: The result of a rebuild or translation, and what `replace` has printed.
         self.recovered, self.plan_of_replace = None, ""
         self.set_times = partial(scenario.days.set_times, now=int(time.time()))
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
@@ -99,16 +107,20 @@ class Operator:
         (copies := self.work / "copies").mkdir()
         for stop in reversed(stops):
             put(stop.files, self.logs)
-            if option == "--series":
-                self.run("cursus backup --log-dir logs --series copies")
-            else:
-                update = "cursus backup --log-dir logs --update copies/live"
-                (copies / "live").mkdir(exist_ok=True)
-                self.take_all({"command": it} for it in ("systemctl start cursus", update))
+            self.back_up_to_copies(option)
             shutil.rmtree(self.logs)
         if option == "--update":
             return [copies / "live/current/backup"]
         return sorted(copies.glob("2*"), reverse=True)
+
+    def back_up_to_copies(self, option):
+        """Run the nightly backup, or update the live copy. Either must succeed."""
+        if option == "--series":
+            self.run("cursus backup --log-dir logs --series copies")
+        else:
+            update = "cursus backup --log-dir logs --update copies/live"
+            (self.work / "copies/live").mkdir(exist_ok=True)
+            self.take_all({"command": it} for it in ("systemctl start cursus", update))
 
     def configure(self, **changes):
         (self.work / "cursus.json").write_text(json.dumps(self.settings | changes))
@@ -171,12 +183,9 @@ class Operator:
         return text
 
     def ask(self):
-        """Return the verdict's JSON, with this operator's commands under the usual keys."""
+        """Return the verdict's JSON."""
         verdict = json.loads(self.verdict())
-        if self.commits_offsets:
-            verdict["way_out"] = verdict["way_out_with_offsets"] or verdict["way_out"]
-            for offer in verdict["offers"]:
-                offer["command"] = offer["command_with_offsets"] or offer["command"]
+        self.remedy = verdict["remedy"]
         return verdict
 
     def is_ready(self):
@@ -198,11 +207,11 @@ class Operator:
                     # The broker is idle, so this copy is from one moment.
                     results[False] = self.work / "without"
                     self._copy_idle(results[False])
-                if step["command"].startswith("cursus repair") and not self.has_repaired:
-                    self.has_repaired, self.victim = True, self.victim and "cursus repair"
-                    self.delay /= 100  # it is that much quicker
-                if self.victim and step["command"].startswith(self.victim):
-                    steps = self._interrupt(step, steps)
+                if step["command"].startswith("cursus repair"):
+                    steps = self._repair(step["command"], steps)
+                elif self.victim and step["command"].startswith(self.victim):
+                    self._interrupt(step["command"])
+                    steps = self._resume(step["command"], steps)
                 else:
                     self._take(step["command"])
         finally:
@@ -216,12 +225,44 @@ class Operator:
         elif command.startswith("cursus replace"):
             self.plan_of_replace = printed
 
+    def _repair(self, command, rest):
+        """Run ``cursus repair``. Return the next steps, which accept a loss that it lists."""
+        before, self.has_repaired = _without_lock(copy_of(self.logs)), True
+        earlier = set(self.work.glob(_REBUILT))
+        if self.victim:
+            status, screen = self._interrupt(command)
+        else:
+            screen, _, status = self.run(f"{command} 2>&1; echo $?").rstrip().rpartition("\n")
+            status = int(status)
+        assert status in {0, 3, -signal.SIGKILL}, f"the repair exits with {status}: {screen[-500:]}"
+        if status == 3:
+            assert "--accept-loss" not in command, f"the repair asks again: {screen}"
+            assert _without_lock(copy_of(self.logs)) == before, "a refusal has changed files"
+            self.refusal = screen
+            (accepting,) = re.findall(r"cursus repair .*--accept-loss.*", screen)
+            return [{"command": accepting, "owner": False}, *rest]
+        # A killed run can have finished its work, and then the next one only names the report.
+        for folder in (it.parent for it in set(self.work.glob(_REBUILT)) - earlier):
+            report = json.loads((folder / "new-report.json").read_text())
+            self.recovered = Recovery(report, (folder / "new-report.txt").read_text(), [])
+        if self.recovered and "is rebuilt" in screen:
+            self.recovered.screen = screen
+        if self.recovered:
+            with suppress(OSError, ValueError):  # a killed run may not have installed it yet
+                self.recovered.definitions = definitions_in((self.logs / MANIFEST).read_bytes())
+        return self._resume(command, rest) if status else rest
+
     def take_all(self, steps):
         """Run the commands without an interruption, and leave the broker stopped."""
+        steps, victim, self.victim = [it for it in steps if it["command"]], self.victim, None
         try:
-            for command in filter(None, (step["command"] for step in steps)):
-                self.run(command)
+            while steps:
+                if (command := steps.pop(0)["command"]).startswith("cursus repair"):
+                    steps = self._repair(command, steps)
+                else:
+                    self.run(command)
         finally:
+            self.victim = victim
             self.run("systemctl stop cursus")
 
     def accept(self, offers) -> Gains:
@@ -253,29 +294,41 @@ class Operator:
                 gains.values |= {json.loads(it)["value"] for it in file.read_text().splitlines()}
         return gains
 
-    def _interrupt(self, step, rest):
-        """Kill a command some time after its first write. Return the steps that follow."""
-        victim, self.victim = self.victim, None
+    def _interrupt(self, command):
+        """Kill a command some time after its first write. Return its status and its output."""
+        is_repair, watched, delay = command.startswith("cursus repair"), self.work, self.delay
+        if is_repair and self.remedy != "rebuild":
+            delay /= 100  # a repair in place is that much quicker
+        elif is_repair:  # it does the work of both other victims
+            watched, delay = self.logs if self.victim == "cursus replace" else watched, delay / 4
 
         def names():
-            return os.listdir(self.work), os.listdir(self.logs)
+            return {*os.listdir(watched), *os.listdir(self.logs)} - {layout.LOG_DIR_LOCK}
 
-        before, quiet = names(), dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-        # A warm command is only a messenger, whose death would stop nothing.
-        command = f"exec {Path(sys.executable).parent}/{step['command']}"
-        with subprocess.Popen(
-            ["sh", "-c", command], cwd=self.work, env=self.environment, **quiet
-        ) as process:
+        before, words = names(), shlex.split(command.removesuffix(ACCEPT_INCOMPLETE))
+        with TemporaryFile("w+") as output, open(os.devnull) as nothing, chdir(self.work):
+            streams = [nothing.fileno(), output.fileno(), output.fileno()]
+            process = WarmProcess(words, self.environment, streams)
             while process.poll() is None and names() == before:
                 time.sleep(0.001)
             with suppress(subprocess.TimeoutExpired):
-                process.wait(self.delay)
-            process.kill()
-        finished = {0, 3} if step["command"].endswith(ACCEPT_INCOMPLETE) else {0}
-        assert process.returncode in {*finished, -signal.SIGKILL}, f"{victim} has failed"
-        self.killed = f"{victim} {'killed' if process.returncode < 0 else 'too quick to be killed'}"
+                process.wait(delay)
+            process.send_signal(signal.SIGKILL)
+            status = process.wait()
+            output.seek(0)
+            screen = output.read()
+        may_lose = is_repair or command.endswith(ACCEPT_INCOMPLETE)
+        allowed = {0, 3 * may_lose, -signal.SIGKILL}
+        assert status in allowed, f"{command[:40]} exits with {status}: {screen[-500:]}"
+        if not (is_repair and status == 3):  # or else the run that accepts the loss is the victim
+            outcome = "killed" if status < 0 else "too quick to be killed"
+            self.victim, self.killed = None, f"{' '.join(words[:2])} {outcome}"
+        return status, screen
+
+    def _resume(self, command, rest):
+        """Return the steps after an interruption: the same command, or those of a new verdict."""
         if not self.asks_again:
-            return [step, *rest]
+            return [{"command": command, "owner": False}, *rest]
         verdict = self.ask()
         self.killed += f", then a verdict: {verdict['verdict']}"
         # If the new directory is in place, the verdict has nothing more to say.
@@ -296,6 +349,10 @@ class Recovery:
     report: dict
     screen: str
     definitions: list[dict]
+
+    @property
+    def keeps_offsets(self):
+        return self.report["keeps_offsets"]
 
 
 @dataclass
@@ -323,6 +380,9 @@ class Outcome:
     groups: set[str]
     #: The records in ``served`` whose bytes are not those that were written.
     changed: frozenset[Entry] = frozenset()
+    #: The offset of each record in ``served``, and the next offset of each partition.
+    offsets: dict[Entry, int] = field(default_factory=dict)
+    ends: dict[tuple[str, int], int] = field(default_factory=dict)
 
 
 def definitions_in(manifest: bytes) -> list[dict]:
@@ -330,11 +390,14 @@ def definitions_in(manifest: bytes) -> list[dict]:
 
 
 def recover_and_run_days(seed: int, days: Days, work: Path) -> Days:
-    """Three more days, after a recovery that follows the steps of its own result."""
-    scenario = FaultScenario(seed, days, chosen=["mark_manifest"])
+    """Three more days, after a translation, which a store without any manifest needs."""
+    scenario = FaultScenario(seed, days, chosen=["lose_manifest"])
     scenario.interruption, scenario.named = (None, False, 0), []
     operator = Operator(work, scenario)
-    result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")
+    topics = [{"topic": name, **it} for name, it in scenario.ledger.settings.items()]
+    (work / "topics.json").write_text(json.dumps({"topics": topics}))
+    options = "-o new --expect topics.json --allow-missing --json"
+    result = operator.run(f"inspect-db recover {operator.evidence} {options}")
     operator.follow(json.loads(result)["steps"])
     for path in () if days.checksums else operator.logs.glob("*/*.crc"):
         path.unlink()
@@ -351,7 +414,8 @@ def resume_application(logs: Path, ledger) -> Outcome:
         assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
         app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)
         places = [where for where in app.storage.partitions if where[0] != OFFSETS]
-        served = [entry for where in sorted(places) for entry, _ in app.served(*where)]
+        found_at = [item for where in sorted(places) for item in app.served(*where)]
+        ends = {where: app.storage.partition(*where).hwm for where in places}
         definitions, groups = definitions_in((logs / MANIFEST).read_bytes()), {*app.storage.groups}
         app.set_up()
         snapshots = {}
@@ -369,4 +433,6 @@ def resume_application(logs: Path, ledger) -> Outcome:
     paid = Counter(entry.key for entry in app.ledger.records if entry.topic == "payments")
     twice = sum(times > 1 for times in paid.values())
     published = set(app.ledger.records)
-    return Outcome(served, snapshots, published, app.received, twice, definitions, groups)
+    served = [entry for entry, _ in found_at]
+    outcome = Outcome(served, snapshots, published, app.received, twice, definitions, groups)
+    return replace(outcome, offsets=dict(found_at), ends=ends)

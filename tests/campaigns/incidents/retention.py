@@ -181,16 +181,3 @@ def only_lost_heads_raise_an_alarm(scenario, operator):
         ]
         if reported != due:
             yield f"`{command}` reports the lost heads {reported}, not {due}"
-
-
-def the_advice_ends_the_alarm(operator, counts):
-    """Without a recovery, the operator accepts the loss. Older copies then raise no alarm."""
-    command = "inspect-db verdict logs --config cursus.json"
-    if accept := re.search(
-        "cursus repair .* --accept-loss --execute", operator.run(command, [0, 4])
-    ):
-        counts["with mixed retention: accepted losses"] += 1
-        operator.run(accept[0])
-    verdict = json.loads(operator.run(f"{command} --json", [0, 4]))
-    if verdict["verdict"] != "starts_clean":
-        yield f"after the advice, the verdict is {verdict['verdict']}: {verdict['incidents']}"

@@ -34,6 +34,8 @@ class Result:
     counts: Counter = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
     exemptions: list[str] = field(default_factory=list)
+    #: The count and a digest of the surviving records, by which the logs of two releases compare.
+    survivors: str | None = None
 
     def describe(self) -> str:
         return "\n    ".join([f"seed {self.seed}, {'; '.join(self.story)}", *self.violations])

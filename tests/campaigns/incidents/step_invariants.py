@@ -18,7 +18,6 @@ _NEW_GROUP = re.compile(r"Give the consumers of .* a new group\.")
 #: The words with which an offer states a price that the operator must weigh.
 PRICES = (
     UNPROVEN_RISK,
-    "changes all offsets",
     "give up this directory's offsets",
     "add --execute if you accept it",
 )
@@ -56,7 +55,7 @@ def the_steps_are_the_best_route(scenario, unasked, accepted, offers):
 def recover_instead(scenario, verdict, operator):
     """Return the outcome and report of ``recover``, if the steps keep a doubtful directory."""
     commands = [step["command"] or "" for step in verdict["way_out"]]
-    replaces = any("cursus replace" in command for command in commands)
+    replaces = verdict["remedy"] == "rebuild" or any("cursus replace" in it for it in commands)
     # Until conflict copies have left the directory, ``cursus replace`` refuses it.
     if (
         replaces
@@ -83,7 +82,7 @@ def a_recovery_is_no_better(scenario, unasked, recovered, offers):
 
 
 def both_lists_have_the_same_numbers(verdict, recovery):
-    """Only ``recover`` itself is done by then."""
+    """In a translation, only ``recover`` itself is done by then."""
 
     def commands(steps):
         """After an interruption, the new directory can have another name."""

@@ -11,7 +11,7 @@ def a_recovery_keeps_the_times(scenario, operator, counts):
     stops = [*scenario.days.earlier, *scenario.days.stops]
     for files in (*(it.files for it in stops), scenario.files):
         for _, record, second in read_times({name: it[0] for name, it in files.items()}):
-            if second and not record.topic.startswith(b"__"):
+            if second and not (record.is_control or record.topic.startswith(b"__")):
                 ledger[record.payload].add(second)
                 in_source |= {record.payload} if files is scenario.files else set()
     if not ledger:

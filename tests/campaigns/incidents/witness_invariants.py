@@ -176,10 +176,12 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
     found = _contents_of(operator.logs)
     kept = {
         (line["topic"], line["partition"], line["offset"])
-        for path in operator.work.glob("*/replaced/*.jsonl")
+        for path in operator.work.glob("**/replaced/*.jsonl")
         for line in map(json.loads, path.read_text().splitlines())
     }
-    archived = {it for path in operator.work.glob("logs*-damaged") for it in _contents_of(path)}
+    archives = ("logs*-damaged", "cursus-repairs/logs", "cursus-repairs/logs/*/damaged")
+    paths = (path for pattern in archives for path in operator.work.glob(pattern))
+    archived = {it for path in paths for it in _contents_of(path)}
     for change in witnesses.changes:
         place = _place(change)
         replaced = place in listed and listed[place]["replaced"]
@@ -214,7 +216,8 @@ def as_written(scenario, outcome, logs):
     changed = frozenset(it.entry for it in unchecked if _content(it.bad) in found)
     InAdvice.CHANGED_RECORD_SERVED.applies(changed)
     served, received = restore(outcome.served), outcome.received | received
-    return replace(outcome, served=served, received=received, changed=changed)
+    offsets = {written.get(entry, entry): at for entry, at in outcome.offsets.items()}
+    return replace(outcome, served=served, received=received, changed=changed, offsets=offsets)
 
 
 def no_offer_repeats_the_steps(scenario, verdict, operator, outcome):
@@ -250,16 +253,14 @@ def lost_compaction_is_announced(scenario, verdict, operator):
 
 
 def restore_orphans(scenario, verdict, operator):
-    """Do what the step that saves an orphan tells the operator to do, and then what that prints."""
+    """Do what the step that saves an orphan tells the operator to do."""
     for step in verdict["way_out"] if scenario.wanted_back else ():
         if "run `cursus restore` on the saved directory" in step["text"]:
             words = shlex.split(step["command"])
             restore = f"cursus restore {shlex.quote(words[words.index('-o') + 1])} --execute"
             try:
                 operator.run("systemctl start cursus")
-                printed = operator.run(f"{restore} 2>&1")
-                for command in re.findall(r"cursus offset reset [^`\n]*", printed):
-                    operator.run(f"{command} --execute")  # without it, the command shows a plan
+                operator.run(restore)
             finally:
                 operator.run("systemctl stop cursus")
 

@@ -31,11 +31,11 @@ class Ledger:
     removed: set[Entry] = field(default_factory=set)
     #: The records that consumers could read before any incident, in the order of their logs.
     order: list[Entry] = field(default_factory=list)
-    #: The number of recoveries so far. Each begins the offsets and epochs anew.
+    #: The number of translations so far. Each begins the offsets and epochs anew.
     history: int = 0
-    #: The topics that were truncated or deleted since the last recovery.
+    #: The topics that were truncated or deleted since the last translation.
     renewed_topics: set[str] = field(default_factory=set)
-    #: Was the journal of another history put back since the last recovery?
+    #: Was the journal of another history put back since the last translation?
     has_foreign_journal: bool = False
 
     def extend_order(self, records):

@@ -69,7 +69,7 @@ class Trial:
         self.restarts = seed % 2 == 0
         #: The history and the records of each backup.
         self.backups = {}
-        #: The kinds of faults since the last recovery. A verdict also lists a gap that was kept.
+        #: The kinds of faults since the last recovery.
         self.faults = set()
         self.without_first_events = set()
         #: These last for the whole seed, because each snapshot is computed from the one before.
@@ -221,7 +221,7 @@ class Trial:
         yield from invariants.a_loss_in_the_journal_fails_the_strict_verdict(
             truth, self._run_strict_verdict
         )
-        verdict, damaged = json.loads(operator.verdict()), copy_of(bank.logs)
+        verdict, damaged = operator.ask(), copy_of(bank.logs)
         steps, listed = verdict["way_out"], verdict[LIST]
         rows = self._read_table(LIST)
         salvage = self._prepare_salvage(steps, number)
@@ -303,14 +303,15 @@ class Trial:
     def _follow(self, steps):
         """Run the printed commands. Return the record lines that they save, and their salvages."""
         earlier, self.operator.recovered = set(self.work.rglob("*.jsonl")), None
-        earlier_reports = set(self.work.glob("*/salvage.json"))
+        earlier_reports = set(self.work.rglob("salvage.json"))
         self.operator.follow(steps)
         shutil.rmtree(self.work / "without", ignore_errors=True)
         if self.operator.recovered:
-            self.bank.ledger.begin_history()
+            if not self.operator.recovered.keeps_offsets:
+                self.bank.ledger.begin_history()
             self.counts["recoveries"] += 1
         text = "".join(path.read_text() for path in set(self.work.rglob("*.jsonl")) - earlier)
-        reports = set(self.work.glob("*/salvage.json")) - earlier_reports
+        reports = set(self.work.rglob("salvage.json")) - earlier_reports
         return text, sorted(path.parent for path in reports)
 
     def _read_table(self, table):
@@ -330,7 +331,7 @@ class Trial:
             yield f"the table and the verdict differ in {sorted(ours ^ theirs, key=str)}"
 
     def _prepare_salvage(self, steps, number):
-        """Return the folder of the recovery's salvage. Make a salvage if no step recovers."""
+        """Return the folder of the recovery's salvage. Make a salvage if no step translates."""
         for words in (shlex.split(step["command"] or "") for step in steps):
             if words[:2] == ["inspect-db", "recover"]:
                 return self.work / f"{words[words.index('-o') + 1]}-salvage"

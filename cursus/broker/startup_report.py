@@ -213,7 +213,7 @@ def _format_losses(plan: Plan, losses: Sequence[Finding]) -> Iterator[str]:
         yield from _format_changes(plan)
     yield "What to do now"
     yield "  1. Save this message. A later check may no longer find everything that it lists."
-    yield "  2. Stop the applications and the broker, because new writes make a recovery harder."
+    yield "  2. Stop the applications and the broker, because new writes make a repair harder."
     yield "  3. Run this command, and follow the recovery steps that it prints."
     yield "     If you have a backup, add --fill-from BACKUP."
     yield "     If the broker has a configuration file, add --config FILE."

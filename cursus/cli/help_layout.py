@@ -18,8 +18,8 @@ RECOVERY_COMMANDS: Final = """\
 \b
 Which command do I need for a recovery?
   Find out what is wrong and what to do     inspect-db verdict
-  Put damaged records back from a copy      cursus repair
-  Build a recovered log directory           inspect-db recover
+  Repair a log directory, with its offsets  cursus repair
+  Only build a new one, or convert storage  inspect-db recover
   Install it, or restore a backup           cursus replace
   Extract readable records as JSON lines    inspect-db salvage
   Load those records into a broker          cursus restore

@@ -18,7 +18,7 @@ lazy from inspect_db.sources.cases import NOT_THE_ORIGINAL
 
 
 @click.command("verdict", cls=help_layout.Command)
-@options.evidence_argument
+@click.argument("log_dir", type=options.PATH, nargs=-1, metavar="[LOG_DIR]", is_eager=True)
 @click.option("--json", "as_json", is_flag=True, help="Print the whole verdict as JSON.")
 @click.option(
     "--all",
@@ -52,7 +52,7 @@ def command(
     Run this command first if something is wrong. It says what happened, counts the records that
     would be lost or redelivered, and prints the recovery steps that lose the fewest records. It
     changes nothing. LOG_DIR can also be a tar or zip archive, a regression case, JSON reports of
-    `cursus-storage`, or a database.
+    `cursus-storage`, or a database. Without it, the log_dir of --config is checked.
 
     If a later release of upstream Cursus wrote LOG_DIR, the verdict answers for that broker.
 
@@ -61,7 +61,7 @@ def command(
 
     \b
     Examples:
-      inspect-db verdict /var/lib/cursus --config /etc/cursus/cursus.yaml
+      inspect-db verdict --config /etc/cursus/cursus.yaml
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
 
     \b
@@ -79,6 +79,10 @@ def command(
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta
     settings, config_file = meta.get(options.SETTINGS, {}), meta.get(options.CONFIG_FILE)
+    if not log_dir:
+        if not settings.get("log_dir"):
+            raise click.UsageError("pass LOG_DIR, or a --config that sets log_dir")
+        log_dir = (settings["log_dir"],)
     if len(log_dir) == 1:
         fill_from = options.choose_backups(log_dir[0], fill_from, settings, no_backups=no_backups)
     if fill_from and restoring.is_missing(log_dir[0]):

@@ -22,7 +22,6 @@ from inspect_db.check.classification import locate_changed_records
 from inspect_db.check.transaction_text import advise_on_incomplete
 from inspect_db.incident.losses import Loss, count_loss
 from inspect_db.salvage import DirectorySalvage
-from inspect_db.salvage.commits.suspects import LACKS_A_COMMIT
 
 REBUILD_PROJECTIONS: Final = (
     "If an application stores its own offsets, first rebuild its state, or it may skip records."
@@ -33,10 +32,6 @@ REUSED_VERSIONS: Final = (
 KEEP_LATER_EVENTS: Final = (
     "Each aggregate then ends at its first gap. To keep later events, first read "
     '"Keep the events after a lost one" in docs/salvage.md.'
-)
-_BACKUPS_FAIL: Final = (
-    "Until the journal drops the lost commits or you recover the directory, new backups fail their "
-    "validation."
 )
 _SHOWN: Final = 3
 Losses = Mapping[PartitionKey, Loss]
@@ -84,12 +79,6 @@ def list_notes(
         yield from _describe_lost_first_events(salvage, losses)
     yield from _describe_compacted_topics(salvage, losses)
     yield from _describe_reused_offsets(salvage, losses)
-
-
-def warn_of_lasting_findings(salvage: DirectorySalvage) -> Iterator[str]:
-    """Say that a kept directory still shows its lost commits, even after their repair."""
-    if any(item.code in LACKS_A_COMMIT for item in salvage.plan.findings):
-        yield _BACKUPS_FAIL
 
 
 def list_notes_from_report(
@@ -231,24 +220,15 @@ def _find_rollbacks(
 def _describe_lost_first_events(salvage: DirectorySalvage, losses: Losses) -> Iterator[str]:
     """Name the aggregates that a kept log serves from a version above 1."""
     names_by_topic: dict[str, list[str]] = {}
-    is_silent = False
     for (topic, _), loss in losses.items():
         if _has_aggregates(salvage, loss.key):
             for key in loss.versions:
                 if not loss.restored_versions.get(key):
-                    # Where snapshots stand for the first events, a read fails without them.
-                    is_silent |= not salvage.read_log(loss.key).begins_at_snapshots
                     names_by_topic.setdefault(topic, []).append(os.fsdecode(key))
     for topic, names in sorted(names_by_topic.items()):
         yield (
             f"The first events of the {'aggregate' if len(names) == 1 else 'aggregates'} "
             f'{format_names(sorted(names))} of "{shorten(topic)}" are lost.'
-        )
-    # Upstream's later brokers answer with an error instead.
-    if is_silent and not salvage.plan.release.is_judged_by_writer:
-        yield (
-            "The broker serves the later events without an error, so a replay gives a wrong state. "
-            "Only a snapshot that includes the lost events gives the right state."
         )
 
 

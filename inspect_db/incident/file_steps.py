@@ -163,8 +163,7 @@ def build_delete_groups_steps(
         step = PlannedStep("repair", f'Delete the groups of "{topic}".', command).with_notes(
             "after",
             reason,
-            "If you restore the topic, `cursus restore` registers them again, and prints the "
-            "command that restores their offsets.",
+            "If you restore the topic, `cursus restore` registers them again, with their offsets.",
         )
         yield step.with_notes("connection", cutover.advise_on_connection(context.settings))
 

@@ -1,9 +1,7 @@
-"""Build the steps that repair damaged snapshot files in a directory that is kept.
+"""Find damaged snapshot files, and build the steps that remove them for a later upstream broker.
 
-Truncating a file at the damage is not enough. The lost part may have withdrawn an earlier snapshot
-(see ``salvage.metadata.snapshots``), which a broker would then serve again. So the steps empty
-the file. A later upstream broker reads nothing from a damaged file of its own format, and is known
-to start without that file, so the steps remove it.
+That broker reads nothing from a damaged file, and is known to start without it. For this project's
+broker, a rebuild leaves out the snapshots that the damage puts in doubt.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,14 +25,14 @@ _PIECE_BYTES: Final = 1 << 20
 
 
 def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep]:
-    """Yield the steps that copy the damaged files out of the log directory, and empty them."""
+    """Yield the steps that copy the damaged files out of the log directory, and remove them."""
     if not (damaged := _find_damaged_files(damage)):
         return
     size = sum(entry.size for entry in map(damage.salvage.evidence.get, damaged) if entry)
     target = context.choose_new_path("snapshots", SpaceNeeded(written=size))
     copies = {path: quote(f"{target}/{path}") for path in damaged}
     folders = " ".join(quote(f"{target}/{path.rpartition('/')[0]}") for path in damaged)
-    # A rerun keeps a finished copy, which it would otherwise overwrite with an emptied file.
+    # A rerun keeps a finished copy, because the original may be gone by then.
     unfinished = quote(f"{target}/unfinished")
     copy_commands = (
         f"([ -e {copy} ] || (cp {context.quote_path(path)} {unfinished} && mv {unfinished} {copy}))"
@@ -46,22 +44,19 @@ def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep
         " && ".join([f"mkdir -p -m 700 {quote(target)}", f"mkdir -p {folders}", *copy_commands]),
     )
     if with_events := {path: item for path, item in damaged.items() if not item.log.log_start}:
-        remove, reason = "truncate -c -s 0", "can hide that the broker has withdrawn one"
-        if context.is_for_upstream:
-            remove, reason = "rm -f", "keeps upstream Cursus from reading any"
         yield PlannedStep(
             "repair",
             "Remove the snapshots that you have copied.",
             " && ".join(
                 f"([ ! -s {context.quote_path(path)} ] || "
                 f"cmp {context.quote_path(path)} {copies[path]}) && "
-                f"{remove} {context.quote_path(path)}"
+                f"rm -f {context.quote_path(path)}"
                 for path in with_events
             ),
         ).with_notes(
             "after",
             "Applications then read the events instead. The readable snapshots must go too, "
-            f"because the damage {reason}.",
+            "because the damage keeps upstream Cursus from reading any.",
             _warn_of_initial_states(list(with_events.values())),
         )
     for path in sorted(damaged.keys() - with_events.keys()):

@@ -132,7 +132,7 @@ What the broker has done
     orders/partition_0.hwm: the checkpoint says 8, and the log end offset is 9
 What to do now
   1. Save this message. A later check may no longer find everything that it lists.
-  2. Stop the applications and the broker, because new writes make a recovery harder.
+  2. Stop the applications and the broker, because new writes make a repair harder.
   3. Run this command, and follow the recovery steps that it prints.
      If you have a backup, add --fill-from BACKUP.
      If the broker has a configuration file, add --config FILE.

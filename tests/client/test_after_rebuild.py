@@ -49,8 +49,8 @@ def test_clients_go_on_and_no_lag_shows(tmp_path, caplog):
         words = ["offset", "get", "idle", "--json", "--broker", broker.address]
         [row] = json.loads(CliRunner().invoke(main, words).stdout)
         assert (row["offset"], row["end"], row["lag"], row["record_lag"]) == (10, FAR, 0, 0)
-        for options in KINDS.values():
-            with sync.Consumer(client, "t", until="end", **options) as reader:
+        for hides in (True, False):
+            with sync.Consumer(client, "t", until="end", committed_only=hides) as reader:
                 assert [it.offset for it in reader] == [*range(8)]
         assert client.offsets_since("t", "2001-01-01T00:00:00Z") == {0: 0}
         assert "may be older: 8 in t partition 0" in caplog.text

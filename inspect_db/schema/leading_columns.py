@@ -16,6 +16,7 @@ LEADING_COLUMNS: Final = {
     "partitions": "topic partition log_start log_end data_records readable",
     "segments": "topic partition base_offset state records size last_offset",
     "damage": "topic partition kind first_offset last_offset records",
+    "lost_offsets": "topic partition first_offset last_offset reason lost_at",
     "removals": "topic partition first_offset last_offset cause removed_at exceeded_limit",
     "largest_records": "rank topic partition record_offset length",
     "appends": "topic partition appended_at first_offset records",

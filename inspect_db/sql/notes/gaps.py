@@ -60,7 +60,7 @@ _ABOUT_LOGS: Final = _split_names("files damage committed_offsets group_partitio
 #: These tables describe the files of a topic as they are, or list what the files have lost.
 _DESCRIBING_FILES: Final = _split_names(
     "files damage topics partitions segments checkpoints inventory orphan_directories "
-    "orphan_contents aggregate_gaps producer_gaps removals"
+    "orphan_contents aggregate_gaps producer_gaps removals lost_offsets"
 )
 #: These tables describe the problems themselves.
 _ASSESSMENT: Final = _split_names("incidents impact way_out incomplete_transactions")

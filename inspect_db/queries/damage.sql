@@ -7,6 +7,7 @@
 --   Damaged and unreachable records at the end of a log may never have been acknowledged.
 --   Lost first segments are `missing` too, until an operator makes them an `accepted_loss`. That is
 --   no longer a problem, so it comes from the table `removals`, and is not in the table `damage`.
+--   The offsets that a repair has given up are no problem either: see the table `lost_offsets`.
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,

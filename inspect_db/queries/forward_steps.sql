@@ -14,7 +14,8 @@
 --   commit that came within five seconds of the registration. If `at_start` is 1, the commit is at
 --   or before the current log start, so it skips no record of the current log. If `may_be_start` is
 --   1, the group may have begun at that commit, for example with a time as its `start`. In that
---   case, it did not receive the offsets of the step in this epoch.
+--   case, it did not receive the offsets of the step in this epoch. `offsets` leaves out those that a
+--   repair has skipped after a lost end of the log.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
@@ -117,7 +118,13 @@ described as (
         b.partition,
         b.before as first_offset,
         @minus(b.after, 1) as last_offset,
-        @minus(b.after, b.before) as offsets,
+        coalesce((
+            select b.after - b.before
+                - sum(min(l.last_offset + 1, b.after) - max(l.first_offset, b.before))
+            from lost_offsets as l
+            where (l.topic, l.partition, l.reason) = (b.topic, b.partition, 'unknown_end')
+              and l.first_offset < b.after and l.last_offset >= b.before
+        ), @minus(b.after, b.before)) as offsets,
         case
             when b.revision - coalesce(b.previous, 0) > 1 then 'several_commits'
             when (b.before = 0 or b.revision = 1) and not exists (
@@ -154,5 +161,6 @@ select topic, partition, first_offset, last_offset, offsets, kind, committed_at,
     early and removed is offsets as at_start,
     early and removed is not offsets and kind <> 'commit' as may_be_start
 from described
+where offsets >= max(:min_step, 1)
 order by offsets desc, epoch desc, revision desc, topic, partition
 limit :limit

@@ -40,7 +40,7 @@ where at is not null
     when 'deletion' then event = 'group_tombstone'
     when 'transaction' then event glob 'transaction_*'
     when 'abort' then outcome = 'aborted' or initialisation is null
-    when 'restore' then event in ('restore', 'recovery')
+    when 'restore' then event in ('restore', 'recovery', 'rebuild')
   end)
 order by iif(:order = 'oldest', at, null), at desc
 limit :limit

@@ -21,6 +21,7 @@ from typing import Any, Final
 from markupsafe import Markup
 
 from cursus.console.terminal import format_quantity
+from cursus.formats.segment.loss_record import Loss, count_lost
 
 WIDTH: Final = 1000
 _ROW_HEIGHT: Final = 22
@@ -45,13 +46,20 @@ class _Bar:
 
 @dataclass(frozen=True, slots=True)
 class _Scale:
-    """Converts an offset from ``low`` to ``high`` into a horizontal position."""
+    """Converts an offset from ``low`` to ``high`` into a horizontal position.
+
+    The ``jumps`` after a lost end get no width, because they would leave none for the records.
+    """
 
     low: int
     high: int
+    jumps: Sequence[Loss]
 
     def __call__(self, offset: int) -> float:
-        return (offset - self.low) * WIDTH / max(self.high - self.low, 1)
+        return self._measure(offset) * WIDTH / max(self._measure(self.high), 1)
+
+    def _measure(self, offset: int) -> int:
+        return offset - self.low - count_lost(self.jumps, self.low, offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +102,7 @@ def draw_partition(document: dict[str, Any], diagram_data: dict[str, Any]) -> Ma
     offsets = [value for _, value in marks] + commits
     offsets += [offset for span in spans for offset in (span.start, span.end)]
     offsets += [offset for _, first, last in damage for offset in (first, last + 1)]
-    scale = _Scale(min(offsets), max(offsets))
+    scale = _Scale(min(offsets), max(offsets), diagram_data.get("jumps", ()))
     bars, rows = _arrange_bars(spans, scale)
     height = _TOP * 2 + rows * _ROW_HEIGHT
     shapes = [

@@ -13,10 +13,11 @@ from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.datasette.views.topics import no_partition_error, parse_topic_partition
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
+from inspect_db.pages.storage.lost_offsets import find_lost
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
 from inspect_db.sql.notes.table_limits import REMOVED_RECORDS, UNDONE_RECORDS
-from inspect_db.values import SIGNED_MAX
+from inspect_db.values import SIGNED_MAX, to_sql_name
 
 
 def parse_payload_format(page: Page) -> str:
@@ -76,7 +77,8 @@ def show_records(page: Page) -> Any:
                 page.connection, page.reader, *parse_topic_partition(page), other
             )
             document = retried if retried and retried["items"] else document
-    return page.respond("records.html", document, form=parse_payload_format(page))
+    lost = find_lost(page.connection, *parse_topic_partition(page), selection.offset)
+    return page.respond("records.html", document, form=parse_payload_format(page), lost=lost)
 
 
 def redirect_to_offset(page: Page) -> Any:
@@ -106,12 +108,13 @@ def show_record(page: Page) -> Any:
     if document and document["record"]:
         note = single_record.describe_earlier_use(page.connection, document["record"])
         document["notes"] = [note] if note else []
-    gap = None
-    if document and document["record"] and not page.json:
-        gap = record_list.gap_before(
-            page.connection, document["record"], page.parse_query_number("offset")
-        )
-    return page.respond("record.html", document, gap=gap)
+    gap = lost = None
+    if document and (record := document["record"]) and not page.json:
+        requested = page.parse_query_number("offset")
+        gap = record_list.gap_before(page.connection, record, requested)
+        offset = requested if gap else record["record_offset"]
+        lost = find_lost(page.connection, to_sql_name(record["topic"]), record["partition"], offset)
+    return page.respond("record.html", document, gap=gap, lost=lost)
 
 
 def redirect_to_path(page: Page) -> Any:

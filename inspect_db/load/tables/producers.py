@@ -55,7 +55,9 @@ def _producer_rows(state: ProducerState) -> Iterator[Row]:
 def _gap_rows(evidence: Evidence, plan: Plan, segments: ScanResults) -> Iterator[Row]:
     find_complete = cache(partial(_find_complete_producers, plan, segments))
     for (topic, number), partition in plan.partitions.items():
-        if plan.topics.topics[topic].partitions[number].markers:
+        log = partition.log
+        has_markers = plan.topics.topics[topic].partitions[number].markers
+        if log.was_compacted if log.lost_offsets else has_markers:
             continue  # compaction causes gaps in the sequences
         names, ranges = unite_sequences(_all_runs(partition, segments))
         if not ranges:

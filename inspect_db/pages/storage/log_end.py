@@ -9,12 +9,14 @@ import json
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject
 from inspect_db.pages.storage.behind_leader import format_seconds
+from inspect_db.pages.storage.lost_offsets import Jumps
 from inspect_db.sql.commit_history import parse_seconds
 from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.last_event import read_plausible_period
@@ -77,10 +79,13 @@ class _Partition:
 class LogEnd:
     """The end of one partition over time, or the sum of all. Each must have a present log end."""
 
-    def __init__(self, connection: SqlConnection, topic: SqlName, partition: int | None) -> None:
+    def __init__(
+        self, connection: SqlConnection, topic: SqlName, partition: int | None, jumps: Jumps
+    ) -> None:
         self._connection = connection
+        self._jumps = jumps
         self._levels: dict[int, _Level] = {}
-        self._partitions: dict[object, _Partition] = {}
+        self._partitions: dict[int, _Partition] = {}
         #: The seconds at which the line has a point.
         self.grid: list[int] = []
         #: The periods through which the clock is known to have passed twice.
@@ -92,19 +97,25 @@ class LogEnd:
         self._plausible = Period(low, high)
         values = topic, None if partition is None else to_sql_number(partition)
         for number, end, file_id, size, total in connection.execute(_SEGMENTS, values).fetchall():
-            edges = {_Run(-inf, 0, 0), _Run(inf, int(end), int(end))}
+            log_end = jumps.remove_from(number, int(end))
+            edges = {_Run(-inf, 0, 0), _Run(inf, log_end, log_end)}
             log = self._partitions.setdefault(number, _Partition(edges))
-            if runs := self._read_runs(_NEIGHBOURS, file_id, [int(low), int(high)]):
+            if runs := self._read_runs(_NEIGHBOURS, number, file_id, [int(low), int(high)]):
                 positions = [*range(0, size, total // _CLOCK_SAMPLES + 1)]
-                log.runs.update(runs, self._read_runs(_AT_POSITIONS, file_id, positions))
+                log.runs.update(runs, self._read_runs(_AT_POSITIONS, number, file_id, positions))
                 log.segments[file_id] = min(runs).second, max(runs).second
                 self.bounds += (run.second for run in runs)
         self.max_seconds = max(_MAX_SEARCHES // len(self._partitions), 2)
 
-    def _read_runs(self, sql: str, file_id: int, values: list[int]) -> list[_Run]:
+    def _read_runs(self, sql: str, partition: int, file_id: int, values: list[int]) -> list[_Run]:
         rows = self._connection.execute(sql, (file_id, json.dumps(values))).fetchall()
         low, high = self._plausible.start, self._plausible.end
-        return [_Run(at, int(first), int(last) + 1) for at, first, last in rows if low < at <= high]
+        place = partial(self._jumps.remove_from, partition)
+        return [
+            _Run(at, place(int(first)), place(int(last) + 1))
+            for at, first, last in rows
+            if low < at <= high
+        ]
 
     def read_grid(self, period: Period) -> None:
         """Read the log end at evenly spaced seconds."""
@@ -118,11 +129,11 @@ class LogEnd:
         # Before its first record, a topic can have had another log, which was truncated.
         first = min(self.bounds)
         levels = {it: (0, -inf, inf) for it in sorted({*wanted} - {*self._levels}) if it >= first}
-        for log in self._partitions.values():
+        for number, log in self._partitions.items():
             seconds = list(levels)
             for file_id, (low, high) in log.segments.items():
                 if inside := seconds[bisect_left(seconds, low) : bisect_left(seconds, high)]:
-                    log.runs.update(self._read_runs(_NEIGHBOURS, file_id, inside))
+                    log.runs.update(self._read_runs(_NEIGHBOURS, number, file_id, inside))
             runs = sorted(log.runs)
             self.check_clock(run.second for run in sorted(runs[1:-1], key=lambda run: run.start))
             for second in seconds:

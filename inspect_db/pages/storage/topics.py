@@ -35,6 +35,7 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.consumers.problems import HAS_PROBLEM, READS_TOPIC
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
+from inspect_db.pages.storage.lost_offsets import Jumps, list_lost
 from inspect_db.pages.storage.problems import (
     DAMAGED_PARTITIONS,
     PARTITION_HAS_ERRORS,
@@ -228,11 +229,17 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
         **list_findings_where(
             connection, "f.file_id in (select file_id from files where topic = ?)", (name,)
         ),
+        **list_lost(connection, name),
         **read_partial_note(connection),
         "directory_epoch": read_directory_epoch(connection, name),
     }
 
 
+#: The segment of a long loss has a compaction marker too.
+_IS_COMPACTED: Final = """s.compacted and not exists (
+    select 1 from lost_offsets as l where (l.topic, l.partition) = (s.topic, s.partition)
+        and l.first_offset <= s.base_offset and l.last_offset >= s.last_offset
+) as compacted"""
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
 
 
@@ -323,7 +330,8 @@ def describe_partition(
         "topic": from_name(name),
         "segments": fetch_all(
             connection,
-            "select s.file_id, f.path, s.base_offset, s.state, s.active, s.compacted, s.size, "
+            "select s.file_id, f.path, s.base_offset, s.state, s.active, s.size, "
+            f"{_IS_COMPACTED}, "
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
             f"s.control_records, {SEGMENT_HAS_ERRORS} as has_errors, "
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
@@ -340,6 +348,7 @@ def describe_partition(
             )
             or _UNKNOWN_BLOCKING
         ),
+        **list_lost(connection, name, number),
         **_list_ranges(connection, "damage", "kind, records", topic_partition),
         **_list_ranges(
             connection, "removals", "cause, removed_at, exceeded_limit", topic_partition
@@ -418,7 +427,11 @@ def read_diagram_data(connection: SqlConnection, name: SqlName, number: int | st
     # Each query fills in the ``{}`` with its own sort order.
     where = f"where topic = ? and partition = ? order by {{}} limit {MAX_DRAWN}"
     # A loss that retention has passed can be so far back that the log would shrink to a line.
-    recent = "select d.* from damage as d join partitions as p using (topic, partition) "
+    recent = (
+        "select d.* from (select topic, partition, kind, first_offset, last_offset from damage "
+        "union all select topic, partition, 'missing', first_offset, last_offset from lost_offsets"
+        ") as d join partitions as p using (topic, partition) "
+    )
     recent += "where d.last_offset + 1 >= p.base_offset + 0"
     damage = f"select kind, first_offset, last_offset from ({recent}) {where.format('2')}"
     committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"
@@ -426,9 +439,10 @@ def read_diagram_data(connection: SqlConnection, name: SqlName, number: int | st
         "segments": fetch_all(
             connection,
             "select base_offset, first_offset, last_offset, previous_last, active, state, "
-            f"compacted, seam from segments {where.format('state desc, base_offset')}",
+            f"{_IS_COMPACTED}, seam from segments as s {where.format('state desc, base_offset')}",
             topic_partition,
         ),
+        "jumps": Jumps(connection, name).by_partition.get(int(number), []),
         "damage": read_if_available(lambda: fetch_all(connection, damage, topic_partition)) or [],
         "committed": read_if_available(lambda: fetch_all(connection, committed, topic_partition))
         or [],

@@ -3,7 +3,7 @@
 Only the records that exist count, and not the ranges that they name: retention may have deleted the
 start of a range, and a later rebuild may have put some of its records back.
 
-Source: docs/spec/segments.md, section 4.4.
+Source: docs/spec/segments.md, section 26.
 """
 
 from cursus.formats.segment.loss_record import Loss, merge_losses, read_marker

@@ -49,10 +49,12 @@ class Originals:
     #: The full paths in copies that may have some of ``left_lost``, but cannot be read. Nobody
     #: should give these records up before that is cured, and they are not in ``without_copy``.
     unreadable: Sequence[str] = ()
+    searched: Sequence[Evidence] = ()
 
     def list_copies(self) -> list[Evidence]:
-        """Return the copies that supply a record."""
-        return list(dict.fromkeys(it.copy for log in self.logs for it in log.ranges if it.copy))
+        """Return the copies that supply a record, in the order of the search."""
+        suppliers = {it.copy for log in self.logs for it in log.ranges}
+        return [it for it in dict.fromkeys(self.searched) if it in suppliers]
 
 
 def find_originals(
@@ -65,8 +67,9 @@ def find_originals(
     searches = [OriginalsSearch(evidence, it) for it in losses if it]
     markers = list(list_marker_searches(evidence, scanned))
     pending: list[OriginalsSearch | MarkerSearch] = [*searches, *markers]
-    remaining_copies = iter(copies)
+    remaining_copies, searched = iter(copies), []
     while pending and (copy := next(remaining_copies, None)):
+        searched.append(copy)
         for unfinished in pending:
             unfinished.search(copy)
         pending = [it for it in pending if not it.is_finished]
@@ -86,7 +89,8 @@ def find_originals(
             return Originals(unmatched=[log.entry.path])
         else:
             logs.append(log)
-    return Originals(logs, without_copy, left_lost, unreadable=list(dict.fromkeys(unreadable)))
+    unreadable = list(dict.fromkeys(unreadable))
+    return Originals(logs, without_copy, left_lost, unreadable=unreadable, searched=searched)
 
 
 class Repair(NamedTuple):

@@ -1,9 +1,7 @@
-"""Compare ``cursus repair`` with a recovery, for one zeroed sector in what a broker has written.
+"""Compare ``cursus repair`` with ``cursus backup``, for one zeroed sector in a broker's logs.
 
-    python -m bench "repair segment"        a segment of 1 GiB
-    python -m bench "repair beside"         a tenth of that, alone and beside 1 GiB of intact logs
-
-If ``BASELINE_PYTHON`` is the interpreter of an earlier release, the verdict is compared with its.
+python -m bench "repair sector"         2 GB in segments of the default size
+python -m bench "repair beside"         a twentieth of that, alone and beside intact logs
 """
 
 import os
@@ -15,21 +13,19 @@ from statistics import median
 from typing import Final
 
 from bench import written_data
-from bench.harness import Benchmark, Figures, Goal, Scale, ratio
+from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.index import Command
 
-#: This many records nearly fill a segment of the default size.
-_RECORDS: Final = 4_500_000
+#: This many records make 2 GB, and fill almost two segments of the default size.
+_RECORDS: Final = 9_000_000
 _cursus: Final = partial(Command, program="cursus.cli.main")
 
 
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of a repair."""
-    goals = [Goal("repair_to_recovery", at_most=0.25), Goal("repair_mib", at_most=300)]
-    if os.environ.get("BASELINE_PYTHON"):
-        goals.append(Goal("verdict_to_baseline", at_most=1.2))
+    goals = [Goal("rebuild_to_backup", at_most=2), Goal("put_back_mib", at_most=300)]
     return [
-        Benchmark("repair segment", measure_segment, goals),
+        Benchmark("repair sector", measure_sector, goals),
         Benchmark("repair beside", measure_intact_data, [Goal("added_checks", at_most=2)]),
     ]
 
@@ -41,46 +37,34 @@ def _copy(source: Path, target: Path) -> str:
     return str(target)
 
 
-def _repair(damaged: Path, backup: Path, work: Path) -> Command:
-    shutil.rmtree(work / "archive", ignore_errors=True)
-    words = ("--log-dir", _copy(damaged, work / "log"), "--archive", str(work / "archive"))
-    return _cursus("repair", *words, "--from", str(backup), "--execute")
+def _repair(damaged: Path, work: Path, *options: str) -> Command:
+    if (archive := work / "archive").exists():
+        subprocess.run(["chmod", "-R", "u+w", str(archive)], check=True)
+        shutil.rmtree(archive)
+    words = ("--log-dir", _copy(damaged, work / "log"), "--archive", str(archive))
+    return _cursus("repair", *words, *options, "--execute")
 
 
-def measure_segment(scale: Scale) -> Figures:
-    """Run the verdict, the repair, and ``recover`` with ``replace``, all with the same backup."""
-    done: dict[str, list[Command]] = {"verdict": [], "repair": [], "recover": [], "replace": []}
-    baseline = []
+def measure_sector(scale: Scale) -> Figures:
+    """Run a backup, a repair from that backup, and a repair without any copy."""
+    done: dict[str, list[Command]] = {"backup": [], "put_back": [], "rebuild": []}
     with scale.place() as place:
-        damaged, backup, new = place / "damaged", place / "backup", str(place / "work/new")
-        written_data.write(damaged, "segment", 800 if scale.quick else _RECORDS)
-        _cursus("backup", "--log-dir", str(damaged), "-o", str(backup))
-        written_data.zero_a_sector(damaged)
-        size = max(path.stat().st_size for path in damaged.glob("*/*.log"))
-        fill = ("--fill-from", str(backup))
-        for _ in range(min(scale.runs, 3)):
-            (work := place / "work").mkdir()
-            done["verdict"].append(Command("verdict", str(damaged), *fill, code=5))
-            if python := os.environ.get("BASELINE_PYTHON"):
-                baseline.append(Command("verdict", str(damaged), *fill, code=5, python=python))
-            done["repair"].append(_repair(damaged, backup, work))
-            log_dir = _copy(damaged, work / "log")
-            done["recover"].append(Command("recover", log_dir, "-o", new, *fill))
-            words = ("--log-dir", log_dir, "--with", new, "--archive", str(work / "old"))
-            done["replace"].append(_cursus("replace", *words, "--execute"))
-            shutil.rmtree(work)
-    found = {"segment_mib": size / (1 << 20)}
+        log_dir, backup, runs = place / "written", place / "backup", range(min(scale.runs, 3))
+        written_data.write(log_dir, "segment", 800 if scale.quick else _RECORDS)
+        for _ in runs:
+            shutil.rmtree(backup, ignore_errors=True)
+            done["backup"].append(_cursus("backup", "--log-dir", str(log_dir), "-o", str(backup)))
+        written_data.zero_a_sector(log_dir)
+        found = {"logs_mib": sum(it.stat().st_size for it in log_dir.glob("*/*.log")) / (1 << 20)}
+        for _ in runs:
+            done["put_back"].append(_repair(log_dir, place, "--from", str(backup)))
+            done["rebuild"].append(_repair(log_dir, place, "--accept-loss"))
+        subprocess.run(["chmod", "-R", "u+w", str(place)], check=True)  # an archive is read-only
     for name, commands in done.items():
         found[f"{name}_s"] = median(item.seconds for item in commands)
         found[f"{name}_cpu_s"] = median(item.cpu_seconds for item in commands)
         found[f"{name}_mib"] = max(item.highest_kib for item in commands) / 1024
-    recovery_seconds = found["recover_cpu_s"] + found["replace_cpu_s"]
-    found["repair_to_recovery"] = found["repair_cpu_s"] / recovery_seconds
-    if baseline:
-        spent = {"new": done["verdict"], "old": baseline}
-        seconds = {name: [it.seconds for it in commands] for name, commands in spent.items()}
-        found["verdict_to_baseline"] = ratio(seconds, "new", "old")
-    return found
+    return found | {"rebuild_to_backup": found["rebuild_cpu_s"] / found["backup_cpu_s"]}
 
 
 def measure_intact_data(scale: Scale) -> Figures:
@@ -88,7 +72,7 @@ def measure_intact_data(scale: Scale) -> Figures:
     found: dict[str, float] = {}
     with scale.place() as place:
         log_dir, damaged, backup = place / "written", place / "damaged", place / "backup"
-        count = 800 if scale.quick else _RECORDS // 10
+        count = 800 if scale.quick else _RECORDS // 20
         for name, kind, records in (
             ("alone", "segment", count),
             ("beside", "records", 10 * count),
@@ -99,7 +83,7 @@ def measure_intact_data(scale: Scale) -> Figures:
             _copy(log_dir, damaged)
             written_data.zero_a_sector(damaged, "clicks")
             runs = [
-                (Command("verdict", str(log_dir)), _repair(damaged, backup, place))
+                (Command("verdict", str(log_dir)), _repair(damaged, place, "--from", str(backup)))
                 for _ in range(scale.runs)
             ]
             found[f"check_{name}_cpu_s"] = median(check.cpu_seconds for check, _ in runs)

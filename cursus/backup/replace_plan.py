@@ -69,6 +69,7 @@ class _Recovery(msgspec.Struct, frozen=True):
     """
 
     complete: bool = False
+    keeps_offsets: bool = False
     source_state: tuple[str, str] | None = None
     steps: tuple[_ReportStep, ...] = ()
     committed_groups: tuple[str, ...] = ()
@@ -79,12 +80,9 @@ class _Recovery(msgspec.Struct, frozen=True):
         """Whether the user must restore consumer offsets after the replacement."""
         return any(step.restores_offsets for step in self.steps)
 
-    def has_everything_of(self, log_dir: str) -> bool:
-        """Check whether this is a recovery of ``log_dir`` that lost nothing."""
-        if not self.complete or self.source_state is None:
-            return False
-        recovered_dir, _ = self.source_state
-        return recovered_dir == log_dir
+    def is_of(self, log_dir: str) -> bool:
+        """Check whether this is a recovery of ``log_dir``."""
+        return self.source_state is not None and self.source_state[0] == log_dir
 
 
 def _read_recovery(source: str | None) -> _Recovery:
@@ -216,7 +214,8 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     corrections = [*describe_directory_fix(replacement), *_describe_owner_fix(replacement)]
     recovery = _read_recovery(paths.source)
     # With committed offsets, the applications may still have to prepare before they continue.
-    has_further_steps = recovery.needs_offsets or bool(recovery.committed_groups)
+    has_offsets = bool(recovery.committed_groups) and not recovery.keeps_offsets
+    has_further_steps = recovery.needs_offsets or has_offsets
     if has_further_steps:
         installed = "already installed" if repeated else "installed"
         yield f"The recovered directory is {installed} in {paths.log_dir}."
@@ -234,7 +233,7 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
         yield NEW_COPY_ADVICE
     if recovery.needs_offsets:
         yield "Start the broker, and restore the consumer offsets before you start any consumer."
-    elif recovery.committed_groups:
+    elif has_offsets:
         yield "Start the broker. It has the consumer offsets that the recovery has committed."
     if has_further_steps and paths.source is not None:
         report = recovery_report.text_report_path(paths.source)
@@ -366,8 +365,12 @@ def _describe_record_counts(
 def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
     """Yield the records, topics, policies and groups that differ after the replacement."""
     before, stray_copies = _count_old_records(old, new)
-    replaced = find_replaced_records(old, new) if new else {}
-    shortened = find_shortened_topics(old, new) if new else set()
+    # In a rebuild of this directory, no offset names another record than before.
+    is_rebuild = recovery.keeps_offsets and recovery.is_of(old.log_dir)
+    replaced = find_replaced_records(old, new) if new and not is_rebuild else {}
+    shortened = find_shortened_topics(old, new) if new and not is_rebuild else set()
+    if is_rebuild:
+        yield "Every offset stays: it names the same record as now, or nothing."
     after = _count_records(new)
     yield from _describe_record_counts(before, after, stray_copies, replaced, shortened)
     yield from _describe_policy_changes(old, new)
@@ -383,11 +386,13 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
         if groups[name].offsets != group.offsets or replaced.keys() & group.offsets.keys()
         if name not in recovery.committed_groups or name in recovery.uncommitted_groups
     )
-    lost_nothing = recovery.has_everything_of(old.log_dir)
+    lost_nothing = recovery.complete and recovery.is_of(old.log_dir)
     if changed and recovery.needs_offsets:
         yield (
             f"You will restore the consumer offsets of these groups later: {format_names(changed)}."
         )
+    elif changed and is_rebuild:  # the startup check stops at damage, so it saw older commits
+        yield f"Groups that get the offsets which the report explains: {format_names(changed)}."
     elif changed and not lost_nothing:
         yield f"Groups whose consumer offsets will change or be removed: {format_names(changed)}."
     if new is not None and before and not lost_nothing:
@@ -438,7 +443,7 @@ def _describe_retention(
     yield from _format_table(
         [(f"{name}: {count:,}", count) for name, count in expiring.most_common()]
     )
-    yield "To keep the records, increase the broker's retention, or the topic's if it has its own."
+    yield retention_forecast.HOW_TO_KEEP
 
 
 def _format_table(rows: Sequence[tuple[str, int]]) -> Iterator[str]:

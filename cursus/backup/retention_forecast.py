@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from cursus.console.terminal import format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.segment.loss_record import count_lost
 from cursus.replay import retention_rules
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.openings import Write
@@ -26,6 +27,12 @@ from cursus.settings.table import SETTINGS, Config
 
 _NS_PER_MS: Final = 1_000_000
 _MAX_ROWS: Final = 20
+HOW_TO_KEEP: Final = (
+    "To keep the records, raise log_retention_hours or log_retention_bytes in the broker's "
+    "configuration, and pass that file as --config. If a topic has limits of its own, set "
+    "log_retention_check_interval_ms to 86400000 there and continue. You then have a day from the "
+    "start to raise them with `cursus topic alter`."
+)
 
 
 class Unread(NamedTuple):
@@ -65,28 +72,20 @@ def find_unread(plan: Plan, times: Mapping[str, int], config: Config, now_ns: in
             # The broker registers the default group by itself, so only a commit shows a reader.
             is_registered = group.topic == topic and name != DEFAULT_GROUP
             first = max(committed, partition.log.log_start)
-            marker_count = bisect_left(markers, end) - bisect_left(markers, first)
-            if (committed or is_registered) and first < end and marker_count < end - first:
+            without_data = bisect_left(markers, end) - bisect_left(markers, first)
+            without_data += count_lost(partition.log.lost_offsets, first, end)
+            if (committed or is_registered) and first < end and without_data < end - first:
                 unread.append(Unread(name, key, first, end - 1))
     return sorted(unread)
 
 
-def describe_unread(unread: Sequence[Unread], *, has_config: bool) -> Iterator[str]:
-    """Yield the lines that list this loss, and say how to avoid it."""
-    if not unread:
-        return
+def describe_unread(unread: Sequence[Unread]) -> Iterator[str]:
+    """Yield the lines that list this loss."""
     yield "Soon after the start, retention deletes records that these groups have not read:"
     for group, (topic, number), first, last in unread[:_MAX_ROWS]:
         yield f"  {group}: {format_range('offset', first, last)} of {topic}/{number}"
     if len(unread) > _MAX_ROWS:
         yield f"  … and {len(unread) - _MAX_ROWS:,} more"
-    assumed = "" if has_config else "This assumes the default settings. "
-    yield (
-        f"{assumed}To keep these records, raise log_retention_hours or log_retention_bytes in the "
-        "broker's configuration until the groups have caught up, and pass that file as --config. "
-        "If a topic has limits of its own, set log_retention_check_interval_ms to 86400000 there, "
-        "pass --accept-loss, and raise them with `cursus topic alter` within a day of the start."
-    )
 
 
 def _list_expiring(

@@ -12,6 +12,7 @@ from typing import Literal
 
 from cursus.evidence.fs.files import open_file
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
+from cursus.formats.segment.loss_record import count_lost
 from cursus.formats.segment.record_checksums import ChecksumFile, Slot
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
@@ -81,6 +82,8 @@ def _compare_partition(
         return set()
 
     def is_replaced(offset: int) -> bool:
+        if any(count_lost(log.lost_offsets, offset, offset + 1) for log in (ours, theirs)):
+            return False  # a loss record only stands for the other side's record
         # A recovery may have moved our record, unless that is later than all of theirs.
         a = _read_slot(old, key, offset)
         b = _read_slot(new, key, theirs.log_end - 1 if is_rewritten else offset)

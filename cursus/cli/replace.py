@@ -184,7 +184,7 @@ def _stop_before_loss(
     _print_plan(
         [
             *_describe_plan(job, executing=False),
-            *retention_forecast.describe_unread(unread, has_config=job.config is not None),
+            *retention_forecast.describe_unread(unread),
             f"Nothing was changed. To accept the loss, run: {command} --accept-loss",
         ]
     )

@@ -1,9 +1,8 @@
-"""`cursus repair` restores the very bytes that a log had, or changes nothing."""
+"""`cursus repair` puts back the very bytes that a log had. test_repair_rebuild.py has the rest."""
 
 import os
 import shutil
 import struct
-import subprocess
 import time
 from pathlib import Path
 
@@ -26,6 +25,7 @@ from support.repairs import (
     read_files,
     repair,
     send,
+    without_child,
     zero_block,
 )
 from support.sync_watch import SyncWatch
@@ -33,7 +33,8 @@ from support.sync_watch import SyncWatch
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.editing import EditError
-from cursus.backup.repair.run import Request, run_repair
+from cursus.backup.repair.request import Request
+from cursus.backup.repair.run import run_repair
 from cursus.backup.staging import back_up
 from cursus.client.sync import Client, Producer
 from cursus.evidence.directory import LogDirectory
@@ -98,10 +99,10 @@ def test_a_short_log_with_unchecked_records_keeps_its_later_time():
     assert "also have 1 record without a checksum" in said
 
 
-def test_each_record_comes_from_the_first_copy_that_has_it_intact():
+def test_each_record_comes_from_the_newest_copy_that_has_it_intact():
     before = read_files("log")
     zero_block(SECOND)
-    change(Path("old", SECOND.relative_to("log")), 14)
+    change(Path("fresh", SECOND.relative_to("log")), 13)
     status, said = repair("--log-dir log --from old --from fresh --archive archive --execute")
     assert "offset 13, from old orders/0: offsets 14 to 17, from fresh" in said
     assert (status, read_files("log")) == (0, before)
@@ -136,7 +137,7 @@ def test_the_preview_changes_nothing_also_beside_a_running_broker():
     with open_storage():
         change(SECOND, 12)
         assert_refused("CAN BE REPAIRED: a repair would put 1 record back", PREVIEW, status=0)
-        assert "stop the broker, and run the command again with --archive" in repair(PREVIEW)[1]
+        assert "stop the broker, and run: cursus repair" in repair(PREVIEW)[1]
         assert_refused("a broker or another command is using log")
 
 
@@ -144,7 +145,7 @@ def test_a_healthy_directory_needs_no_repair():
     assert_refused("NOTHING TO REPAIR", status=0)
 
 
-def test_the_configuration_names_the_directory_and_the_series():
+def test_the_configuration_names_the_directory_and_the_series(monkeypatch):
     os.mkdir("series")
     os.rename("fresh", "series/2030-01-01T030000Z")
     os.rename("old", "series/2030-01-02T030000Z.suspect")
@@ -152,10 +153,17 @@ def test_the_configuration_names_the_directory_and_the_series():
     zero_block(SECOND)
     status, said = repair("--config cursus.yaml")
     assert status == 0
-    assert "offsets 13 to 14, from series/2030-01-02T030000Z.suspect" in said
-    assert "offsets 15 to 17, from series/2030-01-01T030000Z" in said
-    words = "--config cursus.yaml --from series/2030-01-02T030000Z.suspect"
-    assert_refused("To search your series too, first add: --from series", words)
+    assert "to 17, from series/2030-01-01T030000Z" in said
+    assert repair("--config cursus.yaml --no-backups")[0] == 3
+    monkeypatch.setenv("CONFIG_PATH", "cursus.yaml")
+    assert repair("--from series/2030-01-02T030000Z.suspect")[0] == 0
+    shutil.copytree("log", "other")
+    assert repair("--log-dir other")[0] == 3
+    monkeypatch.setenv("LOG_DIR", "other")
+    assert_refused("name two directories", "", status=2)
+    monkeypatch.delenv("CONFIG_PATH")
+    monkeypatch.setenv("BACKUP_SERIES_DIR", "series")
+    assert repair("--execute")[1].count("REPAIRED: put 5 records back into 1 log of other") == 1
 
 
 def test_a_mistake_in_the_configuration_stops_only_a_repair_that_uses_the_setting():
@@ -169,34 +177,6 @@ def test_a_mistake_in_the_configuration_stops_only_a_repair_that_uses_the_settin
 # -- what stays missing ------------------------------------------------------------------
 
 
-def test_nothing_changes_if_a_damaged_record_is_in_no_copy():
-    change(FIRST, 3)
-    zero_block(SECOND)
-    words = "--log-dir log --from old --archive archive --execute"
-    assert_refused("in no copy (1 copy searched): orders/0: offsets 15 to 17", words)
-    assert_refused("run: inspect-db verdict log --fill-from old", words)
-
-
-@pytest.mark.parametrize("name", [layout.MANIFEST, SECOND.relative_to("log")])
-def test_nothing_changes_if_another_file_is_damaged_too(name):
-    change(FIRST, 3)
-    SECOND.with_suffix(".crc").unlink()
-    overwrite(Path("log", name), 4, b"\0")
-    assert_refused("NOT REPAIRED: log would still be damaged.")
-    assert_refused("A repair cures only records that have checksums")
-
-
-def test_remaining_gaps_are_named_with_exit_code_3():
-    before = FIRST.read_bytes()
-    FIRST.unlink()
-    SECOND.unlink()
-    status, said = repair("--log-dir log --from old --archive archive --execute")
-    assert (status, FIRST.read_bytes(), SECOND.exists()) == (3, before, False)
-    assert said.startswith("REPAIRED IN PART")
-    assert "These offsets stay missing: orders/0: offsets 10 to 19" in said
-    assert repair()[0] == 0
-
-
 @pytest.mark.parametrize("lost", ["log", "*"], ids=["only the log", "all its files"])
 def test_an_accepted_loss_of_the_first_segment_is_no_alarm_but_the_next_one_is(lost):
     def lose(log):
@@ -204,51 +184,21 @@ def test_an_accepted_loss_of_the_first_segment_is_no_alarm_but_the_next_one_is(l
             path.unlink()
 
     lose(FIRST)
+    assert_refused("are lost: orders/0: offsets 0 to 9", "--log-dir log --execute", status=3)
     assert_refused("LOSS CAN BE ACCEPTED", "--log-dir log --accept-loss", status=0)
     status, said = repair("--log-dir log --accept-loss --execute")
     assert (status, said[:14]) == (0, "LOSS ACCEPTED:")
-    assert "no more alarms: orders/0: offsets 0 to 9" in said
+    assert "are lost: orders/0: offsets 0 to 9" in said
     with open_storage():
         pass
     assert_refused("NOTHING TO REPAIR", "--log-dir log --accept-loss", status=0)
     lose(SECOND)
-    assert_refused("alarms: orders/0: offsets 10 to 19", "--log-dir log --accept-loss", status=0)
+    assert_refused("are lost: orders/0: offsets 10 to 19", "--log-dir log --accept-loss", status=0)
 
 
 def test_no_loss_is_accepted_that_a_repair_can_undo():
     FIRST.unlink()
-    assert_refused("needs --archive", f"{PREVIEW} --accept-loss --execute")
     assert repair(f"{WHOLE} --accept-loss")[1].startswith("REPAIRED: put 10 records back")
-
-
-@pytest.mark.parametrize("copies", ["--from fresh", "--from empty --config cursus.yaml"])
-def test_a_segment_without_its_checksums_is_left_to_a_recovery_if_a_copy_has_it(copies):
-    for path in FIRST.parent.glob(f"{FIRST.stem}.*"):
-        path.unlink()
-    Path("cursus.yaml").write_text("log_dir: log\nbackup_series_dir: fresh\n")
-    shutil.copytree("old", "empty", ignore=shutil.ignore_patterns(f"{FIRST.stem}.*"))
-    assert_refused("first try your other copies", "--log-dir log --from empty", status=3)
-    assert_refused("The copy fresh may have some of them", PREVIEW, status=3)
-    words = f"--log-dir log {copies} --accept-loss --execute"
-    assert_refused("So no loss is accepted", words, status=3)
-    assert_refused("run: inspect-db verdict log", words, status=3)
-    assert repair("--log-dir log --from empty --accept-loss --execute")[0] == 0
-
-
-def test_a_start_for_an_unknown_cause_is_left_to_the_verdict():
-    for path in (*FIRST.parent.glob(f"{FIRST.stem}.*"), Path("log/orders/partition_0.start")):
-        path.unlink()
-    assert_refused("copies, run: inspect-db verdict log --fill-from fresh", PREVIEW, status=0)
-
-
-def test_an_archive_is_used_once_it_is_unpacked_as_advised():
-    subprocess.run(["tar", "-czf", "fresh.tgz", "fresh"], check=True)
-    before = read_files("log")
-    change(FIRST, 3)
-    _, said = repair("--log-dir log --from fresh.tgz")
-    subprocess.run(said.split("`")[1], shell=True, check=True)
-    assert repair("--log-dir log --from NEW_DIR --archive archive --execute")[0] == 0
-    assert read_files("log") == before
 
 
 @pytest.mark.parametrize(("checkpoint", "warns"), [(30, False), (22, True)])
@@ -290,20 +240,10 @@ def test_a_record_of_another_history_is_not_taken_although_its_checksum_matches(
     earlier, later = (Path(it, "sums", layout.segment_log(0, 0)) for it in ("earlier", "later"))
     assert crc32c(earlier.read_bytes()) == crc32c(later.read_bytes())
     overwrite(later, later.read_bytes().index(b"lll"), b"!")
-    assert_refused("in no copy", "--log-dir later --from earlier --archive archive --execute")
+    assert_refused("NEEDS --accept-loss", "--log-dir later --from earlier --execute", status=3)
 
 
 # -- refusals ----------------------------------------------------------------------------
-
-
-def test_checksums_of_other_logs_prove_nothing():
-    with open_storage("other") as storage:
-        storage.create_topic("orders", {"partitions": 1})
-        for number in range(10):
-            storage.publish("orders", 0, [Record(payload=make_value(number + 50))])
-    FIRST.chmod(0o600)
-    shutil.copyfile(Path("other", FIRST.relative_to("log")), FIRST)
-    assert_refused("the checksums may belong to other logs")
 
 
 @pytest.mark.parametrize(
@@ -312,8 +252,7 @@ def test_checksums_of_other_logs_prove_nothing():
         ("--log-dir old --from fresh --archive archive", "old is a backup, which must stay"),
         ("--log-dir nowhere --from fresh --archive archive", "No such file"),
         ("--log-dir log --from log --archive archive", "outside the log directory"),
-        ("--log-dir log --from nowhere --archive archive", '"nowhere" is not a directory'),
-        ("--log-dir log --from fresh.tar --archive archive", "unpack it first"),
+        ("--log-dir log --from nowhere --archive archive", "nowhere: No such file"),
         ("--log-dir log --from fresh --archive log/archive", "must be outside"),
         ("--log-dir log --from fresh --archive fresh/archive", "must be outside"),
         ("--log-dir log --from fresh --archive old", "must be outside"),
@@ -327,20 +266,12 @@ def test_a_wrong_path_is_refused(words, text):
     assert_refused(text, f"{words} --execute")
 
 
-@pytest.mark.parametrize(
-    ("words", "text"),
-    [
-        (f"{PREVIEW} --execute", "needs --archive"),
-        ("--log-dir log", "pass --from"),
-        ("", "--log-dir"),
-    ],
-)
-def test_a_missing_option_is_named(words, text):
-    assert_refused(text, words, status=2)
+def test_a_missing_log_directory_is_named():
+    assert_refused("pass --log-dir", "", status=2)
 
 
 def test_the_preview_rejects_an_archive_that_cannot_be_written(monkeypatch):
-    monkeypatch.setattr("cursus.backup.repair.run.can_write_in", lambda _: False)  # root always can
+    monkeypatch.setattr("cursus.backup.repair.places.can_write_in", lambda _: False)  # root can
     assert_refused("Choose another --archive", f"{PREVIEW} --archive archive")
 
 
@@ -425,8 +356,8 @@ def test_a_copy_that_changes_after_the_plan_does_not_reach_the_log():
 
     zero_block(SECOND)
     before = read_files("log")
-    with pytest.raises(EditError, match="did not read back as planned"):
-        run_repair(Request("log", ["fresh"], "archive", execute=True), Durable(damage_copy))
+    with without_child(), pytest.raises(EditError, match="did not read back as planned"):
+        run_repair(Request("log", ["fresh"], "archive", execute=True), print, Durable(damage_copy))
     assert read_files("log") == before
 
 

@@ -32,7 +32,7 @@ from support.replaced_directories import (
 )
 
 from cursus import layout
-from cursus.backup import trees
+from cursus.backup import retention_forecast, trees
 from cursus.backup.guard import Guard
 from cursus.backup.replace import replacement
 from cursus.backup.staging import BackupError, back_up
@@ -184,7 +184,7 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
         f"Any data that is not in {os.getcwd()}/backup will remain only in the archive.",
         "RETENTION DELETES 1 record within 5 minutes of the start, with this configuration:",
         "  orders: 1",
-        "To keep the records, increase the broker's retention, or the topic's if it has its own.",
+        retention_forecast.HOW_TO_KEEP,
         "Nothing was changed. To do this, add --execute.",
     ]
 
@@ -195,29 +195,38 @@ def test_the_execution_repeats_the_warnings_of_the_plan_but_not_its_command_line
     assert replace(*WHOLE)[1].splitlines() == [*planned[2:-1], "Done. Start the broker."]
 
 
-@pytest.mark.slow
-def test_after_a_complete_recovery_it_reports_no_loss_and_names_the_remaining_step():
-    with BlockingRuntime.start("log", SETTINGS) as runtime:
-        runtime.storage.register_group("billing", "orders", 1)
-        runtime.storage.commit_offsets("billing", "orders", {0: 4})
-    assert run(["recover", "log", "-o", "recovered"]) == 0
+def test_a_rebuilt_directory_needs_no_further_step_and_its_loss_records_are_no_records():
+    os.truncate(f"log/{LOG}", 100)
+    assert run(["recover", "log", "-o", "recovered"]) == 3
     words = ("--log-dir=log", "--with=recovered", "--archive=archive", "--execute")
-    remaining = [
-        "Start the broker, and restore the consumer offsets before you start any consumer.",
-        f"The remaining recovery steps are in {os.getcwd()}/recovered-report.txt.",
-    ]
     assert replace(*words)[1].splitlines() == [
-        "Readable records: 6 now, 6 afterwards.",
-        'You will restore the consumer offsets of these groups later: "billing".',
+        "Every offset stays: it names the same record as now, or nothing.",
+        "Readable records: 5 now, 5 afterwards.",
+        f"Any data that is not in {os.getcwd()}/recovered will remain only in the archive.",
         "Retention deletes nothing within 5 minutes of the start, with default settings "
         "(see --config).",
-        f"The recovered directory is installed in {os.getcwd()}/log.",
-        *remaining,
+        "Done. Start the broker.",
     ]
-    assert replace(*words)[1].splitlines() == [
-        f"The recovered directory is already installed in {os.getcwd()}/log.",
-        *remaining,
-    ]
+    said = replace("--log-dir=log", "--with=backup", "--archive=second")[1]
+    assert "  orders: 4 now, 3 afterwards\n" in said
+
+
+@pytest.mark.parametrize(("committed", "unread"), [(0, "offsets 0 to 1"), (1, "offset 1"), (2, "")])
+def test_expired_records_that_a_group_has_not_read_need_consent(committed, unread):
+    os.unlink(f"backup/{layout.CHECKSUM_LIST}")
+    with BlockingRuntime.start("backup", SETTINGS) as runtime:
+        runtime.storage.register_group("billing", "orders", 1)
+        runtime.storage.commit_offsets("billing", "orders", {0: committed})
+    for base in (0, 1):
+        os.utime(f"backup/orders/{layout.segment_log(0, base)}", (1e9, 1e9))
+    Path("broker.yaml").write_text("log_retention_hours: 168\n")
+    before = files(".")
+    status, said = replace(*WHOLE, "--config=broker.yaml")
+    if unread:
+        assert (status, files(".")) == (3, before)
+        assert f"  billing: {unread} of orders/0\n" in said
+        status, said = replace(*shlex.split(said.rpartition("run: cursus replace")[2]))
+    assert (status, said.endswith("Done. Start the broker.\n")) == (0, True)
 
 
 def test_the_plan_names_an_access_list_that_would_be_dropped():

@@ -13,9 +13,8 @@ The default archive is the same in every run, so a rerun finds its work without 
 
 import os
 import stat
-from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import count, takewhile
+from itertools import chain, count
 from typing import Final
 
 from cursus import layout
@@ -42,6 +41,7 @@ from cursus.storage.disk.durable import Durable
 _BACKUP_VOLUME: Final = "/var/backups/cursus"
 #: The level below this keeps ``list_copies`` from taking an archive for a backup.
 _ARCHIVES: Final = "cursus-repairs"
+_REBUILD: Final = "rebuild-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +65,15 @@ class RebuildFolder:
         """Where the build saves the records that it leaves out."""
         return f"{self.new_dir}-salvage"
 
+    @property
+    def staging_dir(self) -> str:
+        """Where the inspector works until the build is whole."""
+        return f"{self.new_dir}-unfinished"
+
     def clear(self, disk: Durable) -> None:
         """Empty the folder. Only for one that no installation has used; see ``is_abandoned``."""
-        # Each of these tells a later run that what precedes it may be deleted.
-        last = [self.new_dir, recovery_report.report_path(self.new_dir)]
+        # What goes last tells a later run that the rest may be deleted.
+        last = (self.new_dir, self.staging_dir)
         names = (name for name in os.listdir(self.path) if name.startswith("new-"))
         others = {os.path.join(self.path, name) for name in names}.difference(last)
         for path in (self.damaged, *sorted(others), *last):
@@ -78,39 +83,37 @@ class RebuildFolder:
 
 
 def list_rebuilds(archive: str) -> list[RebuildFolder]:
-    """Return the folders that exist, the oldest first."""
-    return list(takewhile(lambda it: os.path.lexists(it.path), _name_rebuilds(archive)))
-
-
-def _name_rebuilds(archive: str) -> Iterator[RebuildFolder]:
-    return (RebuildFolder(os.path.join(archive, f"rebuild-{number}")) for number in count(1))
+    """Return the folders that exist."""
+    names = sorted(os.listdir(archive)) if os.access(archive, os.R_OK | os.X_OK) else ()
+    return [RebuildFolder(os.path.join(archive, it)) for it in names if it.startswith(_REBUILD)]
 
 
 def choose_rebuild_folder(archive: str, log_dir: str) -> RebuildFolder:
     """Return the folder of a run that ended before it changed ``log_dir``, or else a new one."""
-    return next(
-        it
-        for it in _name_rebuilds(archive)
-        if not os.path.lexists(it.path) or is_abandoned(it, log_dir)
-    )
+    abandoned = (it for it in list_rebuilds(archive) if is_abandoned(it, log_dir))
+    folders = (RebuildFolder(os.path.join(archive, f"{_REBUILD}{number}")) for number in count(1))
+    unused = (it for it in folders if not (os.path.lexists(it.path) or _is_in_history(it, log_dir)))
+    return next(chain(abandoned, unused))
 
 
 def is_abandoned(folder: RebuildFolder, log_dir: str) -> bool:
     """Did its run end before it changed ``log_dir``, which must have no armed guard?"""
     if not os.path.isdir(folder.path) or os.path.islink(folder.path):
         return False
-    if recovery_report.read_source(folder.new_dir) not in {None, log_dir}:
-        return False  # another broker shares the archive
-    if not os.path.lexists(folder.damaged):
-        return not _is_in_history(folder, log_dir)  # or the operator has deleted the old files
-    # An installation deletes the new directory before it removes its guard.
-    if not os.path.lexists(folder.new_dir) or _is_in_history(folder, log_dir):
+    is_of_other_broker = recovery_report.read_source(folder.new_dir) not in {None, log_dir}
+    if is_of_other_broker or _is_in_history(folder, log_dir):
         return False
+    # An installation deletes the build before it ends, so it leaves none.
+    has_build = os.path.lexists(folder.new_dir) or os.path.lexists(folder.staging_dir)
+    if not has_build:
+        return not os.listdir(folder.path)
+    if not os.path.lexists(folder.damaged):
+        return True
     record = Guard(Durable(), folder.damaged).read_record()
     if record is not None and record.role == "copy":
         return True
     # If the log directory is as it was built from, no file can have been moved out of it.
-    with LogDirectory.at(log_dir, holds_lock=True) as evidence:
+    with LogDirectory.at(log_dir) as evidence:
         return recovery_report.is_current(folder.new_dir, evidence)
 
 
@@ -140,7 +143,9 @@ def choose_archive(request: Request, log_dir: str, *, built: int = 0, moved: int
     # An interrupted run has begun to use its archive, and its files take some of the space.
     archives = list_archives(request, log_dir)
     for archive in archives:
-        if any(is_abandoned(it, log_dir) for it in list_rebuilds(archive)):
+        if can_write_in(archive) and any(
+            is_abandoned(it, log_dir) for it in list_rebuilds(archive)
+        ):
             return archive
     for archive in archives:
         folder = nearest_existing(archive)
@@ -157,17 +162,19 @@ def choose_archive(request: Request, log_dir: str, *, built: int = 0, moved: int
     )
 
 
-def make_folder(disk: Durable, path: str, log_dir: str) -> None:
-    """Create a private directory and its parents, which the broker's account can use too."""
+def make_folder(disk: Durable, path: str, log_dir: str) -> list[str]:
+    """Create a private directory and its parents for the broker's account. Return the new ones."""
     attributes = Attributes[str](disk, find_log_owner(log_dir))
-    parent = os.path.dirname(path)
+    parent, created = os.path.dirname(path), []
     if not os.path.lexists(parent) or os.path.basename(parent) == _ARCHIVES:
-        make_folder(disk, parent, log_dir)
+        created = make_folder(disk, parent, log_dir)
     if not os.path.lexists(path):
         disk.make_directory(path)
+        created.append(path)
         attributes.set_mode(path, stat.S_IRWXU)
         attributes.set_owner(path)
     trees.sync_folders(disk, parent)  # also for a killed run
+    return created
 
 
 def find_unfinished(request: Request, log_dir: str, disk: Durable) -> RebuildFolder | None:

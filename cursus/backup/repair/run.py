@@ -1,9 +1,10 @@
 """One run of ``cursus repair``: get the remedy, list what it loses, and carry it out if allowed."""
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from enum import IntEnum
 
 from cursus.backup import retention_forecast, trees
@@ -142,19 +143,30 @@ class _Run:
                 self._pass_on([*decision.incidents, *losses])
                 self._say(intention)
                 return self._conclude(decision, has_losses=bool(losses))
-        places.make_folder(self._disk, archive, log_dir)
-        places.make_folder(self._disk, folder.path, log_dir)
+        created = places.make_folder(self._disk, archive, log_dir)
+        created += places.make_folder(self._disk, folder.path, log_dir)
         folder.clear(self._disk)
-        built = self._child.build(folder.new_dir)
-        with self._replace(folder, Rebuilt(decision.plan, built.plan)) as job:
-            # Only the new files show the age of the records that have come back from copies.
-            losses = [*built.losses, *self._list_unread(job.new, job.source_times)]
-            if self._needs_consent(losses):
-                folder.clear(self._disk)
-                trees.remove_folder(self._disk, folder.path)
-                return self._ask(decision, intention, losses)
+        with ExitStack() as stack:
+            with ExitStack() as unused_build:
+                unused_build.callback(self._remove_build, folder, created)
+                built = self._child.build(folder.new_dir)
+                job = stack.enter_context(self._replace(folder, Rebuilt(decision.plan, built.plan)))
+                # Only the new files show the age of the records that come back from copies.
+                losses = [*built.losses, *self._list_unread(job.new, job.source_times)]
+                if self._needs_consent(losses):
+                    return self._ask(decision, intention, losses)
+                unused_build.pop_all()
             job.execute()
         return self._report_rebuild(folder, built._replace(losses=losses), job, decision)
+
+    def _remove_build(self, folder: RebuildFolder, created: Sequence[str]) -> None:
+        """Leave nothing of a run that stops before the installation."""
+        # After Ctrl-C, the child would go on writing. The next run clears the folder instead.
+        if not isinstance(sys.exception(), KeyboardInterrupt):
+            with suppress(OSError):
+                folder.clear(self._disk)
+                for path in dict.fromkeys([folder.path, *reversed(created)]):
+                    trees.remove_folder(self._disk, path)
 
     def _finish_installation(self, folder: RebuildFolder) -> Outcome:
         """The interrupted run had the operator's consent, and no broker starts until this ends."""
@@ -190,10 +202,10 @@ class _Run:
     def _list_unread(self, plan: Plan | None, times: Mapping[str, int]) -> Iterator[str]:
         if plan is None:
             return
-        config = self._request.config
-        unread = retention_forecast.find_unread(plan, times, config or DEFAULTS, time.time_ns())
-        lines = retention_forecast.describe_unread(unread, has_config=config is not None)
-        yield from map(safe_line, lines)
+        config = self._request.config or DEFAULTS
+        if unread := retention_forecast.find_unread(plan, times, config, time.time_ns()):
+            yield from map(safe_line, retention_forecast.describe_unread(unread))
+            yield retention_forecast.HOW_TO_KEEP
 
     def _needs_consent(self, losses: Sequence[str]) -> bool:
         return bool(losses) and not self._request.accept_loss

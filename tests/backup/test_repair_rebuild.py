@@ -1,0 +1,208 @@
+"""`cursus repair` rebuilds what it cannot put back, and asks before any loss."""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from support.repairs import (
+    FIRST,
+    SECOND,
+    assert_refused,
+    change,
+    here,
+    made,
+    make_value,
+    open_storage,
+    overwrite,
+    read_bytes,
+    repair,
+    without_child,
+    zero_block,
+)
+
+from cursus import layout
+from cursus.backup import trees
+from cursus.backup.repair import places
+from cursus.backup.repair.request import Request
+from cursus.backup.repair.run import run_repair
+from cursus.cli.main import main
+from cursus.evidence.copies import list_copies
+from cursus.host.room import DiskSpace
+from cursus.storage.disk.durable import Durable
+from inspect_db.cli.program import run as inspect_db
+
+__all__ = ["here", "made"]  # fixtures
+
+ACCEPT = "--log-dir log --execute --accept-loss"
+REBUILD = Path("cursus-repairs/log/rebuild-1")
+KEPT = ["damaged", "new-report.json", "new-report.txt", "new-salvage"]
+NOBODY = 65534
+
+
+def assert_lacks(lost, log_dir="log"):
+    """The value of each order names its offset."""
+    data = b"".join(it.read_bytes() for it in sorted(Path(log_dir, "orders").glob("*.log")))
+    assert [number for number in range(30) if make_value(number) not in data] == list(lost)
+    assert inspect_db(["verdict", str(log_dir)]) == 0
+    assert {it.stat().st_nlink for it in Path(log_dir).rglob("*") if it.is_file()} == {1}
+
+
+def interrupt(at):
+    """Stop a run before its first operation on a path that contains ``at``."""
+
+    def observe(operation):
+        if at in operation.path:
+            raise KeyboardInterrupt
+
+    with without_child(), pytest.raises(KeyboardInterrupt):
+        run_repair(Request("log", execute=True, accept_loss=True), print, Durable(observe))
+
+
+@pytest.mark.parametrize("shares_mount", [True, False])
+def test_a_loss_stops_the_command_and_its_printed_command_repairs(monkeypatch, shares_mount):
+    monkeypatch.setattr(trees, "can_rename", lambda *_: shares_mount)
+    monkeypatch.setattr(places, "_BACKUP_VOLUME", "absent")
+    change(FIRST, 3)
+    zero_block(SECOND)
+    damaged, words = read_bytes("log"), "--log-dir log --from old"
+    assert_refused("offsets 15 to 17", words, status=3)
+    assert_refused("CAN BE REPAIRED", f"{words} --accept-loss", status=0)
+    assert_refused(f"the archive {REBUILD}/damaged", f"{words} --execute", status=3)
+    status, said = repair(repair(f"{words} --execute")[1].rpartition("run: cursus repair")[2])
+    assert (status, said[:9], "offsets 15 to 17" in said) == (0, "REPAIRED:", True), said
+    assert said.endswith("Start the broker.")
+    assert_lacks([15, 16, 17])
+    assert (sorted(os.listdir(REBUILD)), read_bytes(REBUILD / "damaged")) == (KEPT, damaged)
+    assert_refused(f"last rebuild is {REBUILD}/new-report.txt", ACCEPT, status=0)
+
+
+@pytest.mark.parametrize(
+    ("damage", "copy"),
+    [
+        (lambda: Path("log", layout.MANIFEST).unlink(), "fresh"),
+        (lambda: overwrite(Path("log", layout.MANIFEST), 4, b"\0"), "fresh"),
+        (lambda: [it.unlink() for it in FIRST.parent.glob(f"{FIRST.stem}.*")], "fresh"),
+        (lambda: zero_block(SECOND), "fresh.tar.gz"),
+    ],
+    ids=["lost manifest", "damaged manifest", "segment and checksums", "packed copy"],
+)
+def test_a_rebuild_that_loses_nothing_needs_no_consent(damage, copy):
+    shutil.make_archive("fresh", "gztar", "fresh")
+    damage()
+    status, said = repair(f"--log-dir log --from {copy} --execute")
+    assert (status, "is rebuilt" in said) == (0, True), said
+    assert_lacks([])
+
+
+def test_a_manifest_in_no_copy_is_left_to_a_recovery():
+    Path("log", layout.MANIFEST).unlink()
+    assert_refused("Use `inspect-db recover`", ACCEPT)
+
+
+def test_an_empty_directory_never_gets_a_backup_or_a_lock_file():
+    os.mkdir("empty")
+    assert_refused("cursus replace", "--log-dir empty --from fresh --execute --accept-loss")
+    assert os.listdir("empty") == []
+
+
+@pytest.mark.parametrize("lost", ["log", "*"], ids=["put back", "rebuilt"])
+def test_records_that_come_back_only_to_expire_unread_need_consent(lost):
+    for path in (*Path("fresh/orders").glob(f"{FIRST.stem}.*"), FIRST.with_suffix(".crc")):
+        os.utime(path, (1e9, 1e9))
+    for path in FIRST.parent.glob(f"{FIRST.stem}.{lost}"):
+        path.unlink()
+    Path("short.yaml").write_text("log_dir: log\nlog_retention_hours: 168\n")
+    Path("long.yaml").write_text("log_dir: log\nlog_retention_hours: -1\n")
+    before = read_bytes(".")
+    status, said = repair("--config short.yaml --from fresh --execute")
+    assert (status, "billing: offsets 8 to 9 of orders/0" in said) == (3, True), said
+    assert read_bytes(".") == before
+    assert repair("--config long.yaml --from fresh --execute")[0] == 0
+    assert_lacks([])
+
+
+# -- the archive -------------------------------------------------------------------------
+
+
+def test_an_archive_in_the_series_is_no_copy_and_keeps_each_rebuild(monkeypatch):
+    monkeypatch.setattr(trees, "can_rename", lambda *_: False)
+    os.mkdir("series")
+    os.rename("old", "series/2030-01-01T030000Z")
+    Path("cursus.yaml").write_text("log_dir: log\nbackup_series_dir: series\n")
+    copies = list_copies("series")
+    for number in (16, 18):
+        change(SECOND, number)
+        assert repair("--config cursus.yaml --execute --accept-loss")[0] == 0
+        if number == 16:  # an operator needs the space
+            trees.discard(Durable(), f"series/{REBUILD}/damaged")
+    assert_lacks([16, 18])
+    archive = Path("series", REBUILD.parent)
+    assert [sorted(os.listdir(it)) for it in sorted(archive.iterdir())] == [KEPT[1:], KEPT]
+    assert list_copies("series") == copies
+
+
+def test_without_space_for_the_build_nothing_is_written(monkeypatch):
+    zero_block(SECOND)
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(20_000, 10**9))
+    assert_refused("Pass --archive", ACCEPT)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its account")
+@pytest.mark.parametrize("account", [NOBODY, 0])
+def test_the_layout_of_a_server_works_for_the_broker_and_for_root(account):
+    """The broker's account cannot write beside the log directory, and starts a real child."""
+    zero_block(SECOND)
+    with tempfile.TemporaryDirectory() as root:
+        os.chmod(root, 0o755)
+        log, series = shutil.move("log", root), Path(root, "series")
+        series.mkdir()
+        subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", log, series], check=True)
+        Path(root, "cursus.yaml").write_text(f"log_dir: {log}\nbackup_series_dir: {series}\n")
+        words = ["repair", "--config", "cursus.yaml", "--execute", "--accept-loss"]
+        command = [sys.executable, "-m", "cursus.cli.main", *words]
+        subprocess.run(command, cwd=root, user=account, group=account, check=True)
+        assert_lacks(range(13, 18), log)
+        assert sorted(os.listdir(Path(series if account else root, REBUILD))) == KEPT
+        made = (it for it in Path(root).rglob("*") if it.name != "cursus.yaml")
+        assert {it.stat().st_uid for it in made} == {NOBODY}
+
+
+# -- interruptions; tests/campaigns/crash/test_rebuild.py tries every point ---------------
+
+
+@pytest.mark.parametrize("finisher", ["printed", "replace"])
+def test_the_refusal_of_a_half_installed_directory_names_a_command_that_works(finisher):
+    zero_block(SECOND)
+    interrupt(f"{layout.GUARD_NEW}/orders" if finisher == "printed" else layout.GUARD_COPYING + "/")
+    with pytest.raises(Exception, match="`cursus repair` has not finished") as caught:
+        open_storage().__enter__()
+    assert_refused("has begun to install", "--log-dir log", status=0)
+    assert_refused("Finish it with: cursus repair", "--log-dir log --archive other --execute")
+    if finisher == "printed":
+        words = str(caught.value).partition("cursus repair --")[2].partition("--execute")[0]
+        status, said = repair(f"--{words} --execute")
+        assert (status, "offsets 13 to 17" in said) == (0, True), said
+    else:
+        words = f"replace --log-dir log --with {REBUILD}/new --archive {REBUILD}/damaged --execute"
+        assert CliRunner().invoke(main, shlex.split(words)).exit_code == 0
+    assert_lacks(range(13, 18))
+    assert sorted(os.listdir(REBUILD)) == KEPT
+
+
+def test_old_files_are_never_deleted_after_somebody_has_emptied_the_guarded_directory():
+    zero_block(SECOND)
+    shutil.copytree("log", "again")
+    interrupt(f"/log/orders/{SECOND.stem}")
+    archived = read_bytes(REBUILD / "damaged")
+    shutil.rmtree("log")
+    os.rename("again", "log")
+    os.utime(SECOND)
+    assert repair(ACCEPT)[0] == 0
+    assert read_bytes(REBUILD / "damaged") == archived != {}

@@ -213,7 +213,7 @@ bench: setup
 # to the invariants of tests/campaigns/crash/harness.py. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
-	@$(CAMPAIGN) $(if $(FAULTS),crash/faults --options="--faults $(FAULTS)",crash/states crash/repair)
+	@$(CAMPAIGN) $(if $(FAULTS),crash/faults --options="--faults $(FAULTS)",crash/states crash/repair crash/rebuild)
 
 # A broker and its clients on virtual time, with power cuts and failing disks: 10,000 seeds.
 # MINUTES=60 runs for an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats

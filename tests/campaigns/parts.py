@@ -77,6 +77,12 @@ PARTS = (
         sample="--full-size",  # it draws nothing, and takes seconds
     ),
     Part(
+        "crash/rebuild",
+        "pytest tests/campaigns/crash/test_rebuild.py",
+        full="--full-size -n {jobs}",
+        sample="-n 0",  # a fixed sample of the operations
+    ),
+    Part(
         "deployments",
         "campaigns.deployments.campaign",
         full="--seed 1",

@@ -103,7 +103,7 @@ def test_the_printed_seed_repeats_a_sample(start):
 
 def test_the_next_seed_changes_every_sample_that_draws_cases():
     same = [part.name for part in PARTS if part.format_sample(7) == part.format_sample(8)]
-    assert same == ["crash/repair", "beside-a-broker"]
+    assert same == ["crash/repair", "crash/rebuild", "beside-a-broker"]
 
 
 def test_two_samples_run_at_the_same_time(start, tmp_path):

@@ -5,11 +5,22 @@ import os
 import shutil
 
 import pytest
-from support.repairs import ACTIVE, FIRST, SECOND, change, forbid_links, here, made, zero_block
+from support.repairs import (
+    ACTIVE,
+    FIRST,
+    SECOND,
+    change,
+    forbid_links,
+    here,
+    made,
+    without_child,
+    zero_block,
+)
 
 from campaigns.crash.harness import read_tree, write_tree
 from campaigns.crash.replacing import Killed, Mirror, failing, states_of
-from cursus.backup.repair.run import Request, run_repair
+from cursus.backup.repair.request import Request
+from cursus.backup.repair.run import run_repair
 from cursus.storage.disk.durable import Durable
 
 __all__ = ["here", "made"]  # fixtures
@@ -42,7 +53,8 @@ class Scene:
 
     def run(self, observer=lambda _: None, disk=Durable):
         log, archive = (str(self.root / it) for it in ("log", "archive"))
-        run_repair(Request(log, [self.copy], archive, execute=True), disk(observer))
+        with without_child():
+            run_repair(Request(log, [self.copy], archive, execute=True), print, disk(observer))
 
     def count_repaired(self, tree):
         """Also require that nothing is lost."""

@@ -358,6 +358,9 @@ class _Planner:
     def _fallback_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
         """Return settings for a topic that neither the salvage nor ``--expect`` defines."""
         note_prefix = f"{name}: the salvage lacks its settings"
+        if existing is not None and self._was_closed_by_restore(existing):
+            self._note_missing(f"{note_prefix}, so it stays closed")
+            return access_risks.closed_settings(event_sourcing=existing.event_sourcing)
         if existing is not None:
             # The restore would have to relax the topic's policy for a while. If it were interrupted
             # then, no file would have the original policy for the next run to put back.
@@ -374,10 +377,17 @@ class _Planner:
         event_sourcing_text = ", event sourcing" if has_events else ""
         self._note_missing(
             f"{note_prefix}, so it gets {format_quantity(count, 'partition')}"
-            f"{event_sourcing_text}, default retention and access for everyone; "
-            "--expect gives other settings"
+            f"{event_sourcing_text}, and is closed; --expect gives other settings"
         )
-        return {"partitions": count, "event_sourcing": has_events}
+        return {"partitions": count, **access_risks.closed_settings(event_sourcing=has_events)}
+
+    def _was_closed_by_restore(self, existing: TopicDefinition) -> bool:
+        """Has an earlier run closed this topic, or was it interrupted before it could?"""
+        policy = access_risks.closed_policy(event_sourcing=existing.event_sourcing)
+        closed = TopicDefinition(policy=policy)
+        temporary = with_access_for(closed, self._client.address.principal).policy
+        # An event-sourcing topic with the default policy can also be the operator's own.
+        return existing.policy in {policy, temporary} - {topic_manifest.Policy()}
 
     def _note_settings(self, topic: TopicPlan) -> None:
         """Add notes about changes to an existing topic, and about temporary access to it."""
@@ -474,7 +484,9 @@ class _Planner:
                 item.definition == item.existing
                 and not self._saved_definitions.get(item.definition.name)
             )
-            return keeps_broker_settings and item.definition.policy.auth_policy != "open"
+            policy = item.definition.policy
+            is_restricted = policy.auth_policy != "open" and not access_risks.is_closed(policy)
+            return keeps_broker_settings and is_restricted
 
         wanted = access_risks.policies_by_topic(
             item.definition for item in topics if not was_protected_by_hand(item)

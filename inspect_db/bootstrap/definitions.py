@@ -4,23 +4,25 @@
 come from the first of these sources that has them:
 
 1. The salvage, an earlier step that reads what is intact in the old log directory and its backups.
-2. The topic's entry in the damaged manifest, the JSON file that declares all topics.
+2. The topic's entry in the damaged manifest, if its whole policy is still valid.
 3. The names of the topic's files, which show only its partitions and whether it is event-sourced.
+   Such a topic is *closed*: it admits nobody and deletes nothing.
 
 The last two can be wrong, so they add a *doubt*: a sentence that tells the operator which settings
 to check. The groups come from the readable records of ``__consumer_offsets``.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from cursus import layout
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.metadata.access_risks import closed_settings
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.expectations import Expectations, ExpectedGroup, ExpectedTopic
-from cursus.formats.recovery.salvage_report import SavedGroup
+from cursus.formats.recovery.salvage_report import Salvaged, SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
@@ -35,7 +37,7 @@ from inspect_db.salvage.backups.policies import (
 #: the group has registered for a pattern.
 _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
 
-_Source = Literal["salvage", "damaged manifest", "defaults"]
+_Source = Literal["salvage", "damaged manifest", "nowhere"]
 
 
 class _TopicChoice(NamedTuple):
@@ -94,6 +96,27 @@ def derive_expectations(
     return Expectations(tuple(topics), groups)
 
 
+def infer_topics(
+    evidence: Evidence, saved: Sequence[Salvaged], names: Collection[str]
+) -> Iterator[ExpectedTopic]:
+    """Yield what a damaged manifest and the ``saved`` partitions show of the topics ``names``."""
+    if not names:
+        return
+    derived = {it.topic: it for it in derive_expectations(evidence, [], with_groups=False).topics}
+    counts = {item.topic: item.partition + 1 for item in saved}
+    with_snapshots = {item.topic for item in saved if item.snapshots}
+    for name in sorted(names):
+        topic = derived.get(name) or close_topic(name, 1)
+        if name in with_snapshots and not topic.event_sourcing:
+            topic = close_topic(name, topic.partitions, event_sourcing=True)
+        yield msgspec.structs.replace(topic, partitions=max(topic.partitions, counts.get(name, 1)))
+
+
+def close_topic(name: str, partitions: int, *, event_sourcing: bool = False) -> ExpectedTopic:
+    """Return the entry for a topic whose settings are lost."""
+    return ExpectedTopic(name, partitions, **closed_settings(event_sourcing=event_sourcing))
+
+
 def _choose_settings(
     salvaged: TopicDefinition | None, entry: Mapping[str, Any] | None, on_disk: ExpectedTopic | None
 ) -> _TopicChoice:
@@ -103,13 +126,14 @@ def _choose_settings(
     if salvaged is not None:
         topic, source = _parse_manifest_entry(msgspec.to_builtins(salvaged)), "salvage"
     else:
-        topic, source = declared, "damaged manifest"
+        topic, source = declared if _has_whole_policy(entry or {}) else None, "damaged manifest"
     if topic is None:
-        topic = _guess_from_files(on_disk, entry or {})
-        if topic is None:
-            return _TopicChoice(None, "defaults", has_undeclared_partitions=False)
-        # Access is open by default, so any other policy has come from the manifest's entry.
-        source = "defaults" if topic.auth_policy == "open" else "damaged manifest"
+        source = "nowhere"
+        if (shown := declared or on_disk) is None:
+            return _TopicChoice(None, source, has_undeclared_partitions=False)
+        has_events = shown.event_sourcing or bool(on_disk and on_disk.event_sourcing)
+        topic = close_topic(shown.topic, shown.partitions, event_sourcing=has_events)
+        topic = msgspec.structs.replace(topic, idempotent=shown.idempotent)
     if topic.event_sourcing:  # only later releases allow limits for such a topic
         topic = msgspec.structs.replace(topic, retention_hours=0, retention_bytes=0)
     # Whatever the source says, the topic needs every partition that has files.
@@ -131,7 +155,7 @@ def _list_doubts(
     from_damaged_manifest = [
         name for name, it in choices.items() if it.source == "damaged manifest"
     ]
-    with_default_settings = [name for name, it in choices.items() if it.source == "defaults"]
+    closed = [name for name, it in choices.items() if it.source == "nowhere"]
     if from_damaged_manifest:
         names = ", ".join(from_damaged_manifest)
         fault = "has extra text after its end" if has_trailing_text else "is damaged"
@@ -139,23 +163,21 @@ def _list_doubts(
             f"the manifest {fault}, so the settings of {names} may be wrong or "
             "outdated, including who has access"
         )
-    if with_default_settings:
+    if closed:
         reason = "the manifest has no valid settings"
         if evidence.get(layout.MANIFEST) is None:
             reason = "without a manifest, there are no settings"
-        names = ", ".join(with_default_settings)
-        yield f"{reason} for {names}; the default settings give everyone access"
+        names = ", ".join(closed)
+        yield f"{reason} for {names}; such a topic admits nobody and deletes nothing"
 
 
-def _guess_from_files(
-    on_disk: ExpectedTopic | None, entry: Mapping[str, Any]
-) -> ExpectedTopic | None:
-    """Combine what the file names show with the valid policy fields of an invalid ``entry``."""
-    if on_disk is None:
-        return None
-    return _parse_manifest_entry(
-        {**on_disk.definition(), "name": on_disk.topic, "policy": entry.get("policy")}
-    )
+def _has_whole_policy(entry: Mapping[str, Any]) -> bool:
+    """Is every field of the entry's policy valid? A damaged one would read as its default."""
+    stored = entry.get("policy")
+    if not isinstance(stored, dict) or {"auth_policy", "cleanup_policy"} - stored.keys():
+        return False
+    valid = msgspec.json.decode(msgspec.json.encode(salvage_policy(entry)))
+    return all(name in valid and valid[name] == value for name, value in stored.items())
 
 
 def _parse_manifest_entry(entry: Mapping[str, Any]) -> ExpectedTopic | None:

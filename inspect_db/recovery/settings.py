@@ -3,19 +3,17 @@
 ``expected`` is the content of the file of ``--expect``, whose settings replace the saved ones.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
-
-from msgspec import structs
 
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import expectations
-from cursus.formats.recovery.expectations import Expectations, ExpectedTopic
+from cursus.formats.recovery.expectations import Expectations
 from cursus.formats.recovery.salvage_report import Report
 from inspect_db import sources
-from inspect_db.bootstrap.definitions import derive_expectations
+from inspect_db.bootstrap.definitions import close_topic, infer_topics
 from inspect_db.failure import Failure
 from inspect_db.recovery.restore_step import to_expected_topics
 
@@ -23,6 +21,7 @@ from inspect_db.recovery.restore_step import to_expected_topics
 class SettingsReview(NamedTuple):
     """What the operator must know about the new topics.
 
+    ``guessed_topics`` have lost their settings, or have only those of a damaged manifest.
     ``draft`` is an ``expected.json`` that the operator can correct, and pass to another run.
     """
 
@@ -48,7 +47,9 @@ def review_settings(
         policies, {access_risks.EXPECTATIONS: expected.policies}
     )
     outdated = policies.keys() - expected.policies if is_manifest_outdated else set()
-    doubtful = outdated | {risk.topic for risk in risks}
+    # A closed topic is safe until its owner alters it, so it needs no second run.
+    closed = {risk.topic for risk in risks if risk.kind == "closed"}
+    doubtful = outdated.union(risk.topic for risk in risks) - closed
     return SettingsReview(
         guessed_topics=guessed,
         outdated_topics=tuple(sorted(outdated.difference(guessed))),
@@ -74,37 +75,17 @@ def _draft_settings(
 def add_undefined_topics(
     expected: Expectations | None, source: sources.Source, salvage_report: Report
 ) -> Expectations:
-    """Return the expectations of a translation, with an entry for each topic without settings."""
+    """Return the expectations of a translation, and what the files show of other topics."""
     expected = expected or Expectations()
     defined = _find_defined_topics(expected, salvage_report)
     undefined = {item.topic for item in salvage_report.topics} - defined
-    inferred = infer_topics(source, salvage_report, undefined)
-    return Expectations((*expected.topics, *inferred), expected.groups)
-
-
-def infer_topics(
-    source: sources.Source, salvage_report: Report, names: Collection[str]
-) -> Iterator[ExpectedTopic]:
-    """What file names and a damaged manifest still show about the topics ``names``.
-
-    A topic of which they show nothing is left out, so that it gets the broker's defaults.
-    """
-    if not names:
-        return
+    if not undefined:
+        return expected
     try:
         with LogDirectory.at(source.require_files()) as evidence:
-            topics = derive_expectations(evidence, [], with_groups=False).topics
+            topics = list(infer_topics(evidence, salvage_report.partitions, undefined))
     except LogDirectoryError as error:
         raise Failure.of(error) from None
-    by_name = {item.topic: item for item in topics}
-    counts = {item.topic: item.partition + 1 for item in salvage_report.partitions}
-    with_snapshots = {item.topic for item in salvage_report.partitions if item.snapshots}
-    for name in sorted(names):
-        topic = by_name.get(name, ExpectedTopic(name, 1))
-        topic = structs.replace(
-            topic,
-            partitions=max(topic.partitions, counts.get(name, 1)),
-            event_sourcing=topic.event_sourcing or name in with_snapshots,
-        )
-        if topic != ExpectedTopic(name, topic.partitions):  # some setting is not the default
-            yield topic
+    # The restore closes the others by itself, and also finds events in their first records.
+    inferred = [it for it in topics if it != close_topic(it.topic, it.partitions)]
+    return Expectations((*expected.topics, *inferred), expected.groups)

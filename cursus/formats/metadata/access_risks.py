@@ -1,4 +1,4 @@
-"""Warn if the new settings of a topic grant more access than its earlier settings did.
+"""Close a topic whose settings are lost, and warn if new settings grant more than earlier ones.
 
 A restore or a recovery creates topics again. Suppose that it takes the topic ``pay`` from an old
 backup in which anyone may read it, while the damaged log directory admits only the user ``hr``.
@@ -10,25 +10,33 @@ directory, a backup, or the file of expectations, in which an operator lists the
 The age of a source does not matter, because nothing on disk shows whether access was widened on
 purpose.
 
-The kinds of risk are::
+A topic whose settings are lost gets :func:`closed_policy` on every path, because the defaults would
+admit everyone, and let retention delete the values of a compacted topic. The kinds of risk are::
 
-    wider_access           the new policy grants access that a source denies
-    unknown_settings       the stored settings are lost, and the operator has supplied none
-    open_by_expectations   the stored settings are lost, and the operator's file admits everyone
-    lost_compaction        retention will delete keys that a source's ``compact`` policy keeps
+    closed             the settings are lost, so the topic is closed until its owner alters it
+    wider_access       the new policy grants access that a source denies
+    unknown_settings   only a damaged manifest has the settings, and the operator has supplied none
+    lost_compaction    retention will delete keys that a source's ``compact`` policy keeps
+
+Only stored reports have ``open_by_expectations``: the settings were lost, and a generated file of
+expectations admitted everyone.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final, Literal
+from dataclasses import asdict
+from typing import Any, Final, Literal
 
 import msgspec
 
 from cursus import layout
 from cursus.console.name_lists import format_names
+from cursus.console.shell import quote_operands
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
 
-Kind = Literal["wider_access", "unknown_settings", "open_by_expectations", "lost_compaction"]
+Kind = Literal[
+    "closed", "wider_access", "unknown_settings", "open_by_expectations", "lost_compaction"
+]
 #: The policies of one source, by topic.
 Policies = Mapping[str, Policy]
 
@@ -39,6 +47,10 @@ EXPECTATIONS: Final = "the file of expectations"
 _ANY_LOGIN: Final = "*"
 _NO_LOGIN: Final = ""
 _EVERYONE: Final = frozenset({_ANY_LOGIN, _NO_LOGIN})
+#: A topic cannot say "no limit", because 0 stands for the broker's default. The hours are few
+#: enough for a duration of upstream's language, which has 63 bits of nanoseconds.
+_ENDLESS_HOURS: Final = 100 * 365 * 24
+_ENDLESS_BYTES: Final = 1 << 62
 
 
 class Risk(msgspec.Struct, frozen=True):
@@ -52,6 +64,25 @@ class Risk(msgspec.Struct, frozen=True):
     kind: Kind
     open: bool
     sources: tuple[str, ...] = ()
+
+
+def closed_policy(*, event_sourcing: bool = False) -> Policy:
+    """Return the policy of a topic whose settings are lost: admit nobody, and delete nothing."""
+    if event_sourcing:  # no broker deletes events, and such a topic may have no limits
+        return Policy(auth_policy="acl")
+    return Policy(_ENDLESS_HOURS, _ENDLESS_BYTES, auth_policy="acl")
+
+
+def closed_settings(*, event_sourcing: bool) -> dict[str, Any]:
+    """Return :func:`closed_policy` and ``event_sourcing`` as the settings of a request."""
+    policy = asdict(closed_policy(event_sourcing=event_sourcing))
+    given = {name: value for name, value in policy.items() if value is not None}
+    return given | {"event_sourcing": event_sourcing}
+
+
+def is_closed(policy: Policy) -> bool:
+    """Is this a :func:`closed_policy`?"""
+    return policy in {closed_policy(), closed_policy(event_sourcing=True)}
 
 
 def policies_by_topic(definitions: Iterable[TopicDefinition]) -> dict[str, Policy]:
@@ -79,16 +110,16 @@ def find_risks(
         denying_sources = tuple(
             name for name, old_policy in source_policies.items() if grants_more(policy, old_policy)
         )
+        compacting_sources = tuple(
+            name for name, old_policy in source_policies.items() if _loses_keys(policy, old_policy)
+        )
+        if topic in topics_without_settings and is_closed(policy):
+            topic_risks.append(Risk(topic, "closed", is_open, compacting_sources))
+            continue
         if denying_sources:
             topic_risks.append(Risk(topic, "wider_access", is_open, denying_sources))
         if topic in topics_without_settings and EXPECTATIONS not in source_policies:
             topic_risks.append(Risk(topic, "unknown_settings", is_open))
-        elif topic in topics_without_settings and is_open:
-            # The file starts as a generated draft, which the operator may not have corrected.
-            topic_risks.append(Risk(topic, "open_by_expectations", is_open))
-        compacting_sources = tuple(
-            name for name, old_policy in source_policies.items() if _loses_keys(policy, old_policy)
-        )
         if compacting_sources:
             topic_risks.append(Risk(topic, "lost_compaction", is_open, compacting_sources))
     return tuple(topic_risks)
@@ -99,15 +130,13 @@ def format_risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
     by_kind: defaultdict[Kind, list[Risk]] = defaultdict(list)
     for risk in topic_risks:
         by_kind[risk.kind].append(risk)
-    if risks := [risk for risk in by_kind["unknown_settings"] if risk.open]:
+    unknown = (*by_kind["unknown_settings"], *by_kind["open_by_expectations"])
+    if risks := [risk for risk in unknown if risk.open]:
         yield f"OPEN TO EVERYONE: {_format_topics(risks)}, whose settings are unknown"
     if risks := by_kind["wider_access"]:
         topics = _format_topics(risks)
         source = _format_sources(risks)
         yield f"ACCESS WIDENS: {topics} will admit clients that {source} denies"
-    if risks := by_kind["open_by_expectations"]:
-        topics = _format_topics(risks)
-        yield f"OPEN TO EVERYONE: {topics}, as {EXPECTATIONS} says. The stored settings are lost"
     if risks := [risk for risk in by_kind["unknown_settings"] if not risk.open]:
         topics = _format_topics(risks)
         yield f"CHECK WHO HAS ACCESS: the settings of {topics} come from a damaged manifest"
@@ -118,6 +147,26 @@ def format_risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
             f"COMPACTION IS LOST: retention will delete live keys of {topics}, which {source} "
             "compacts"
         )
+    if risks := by_kind["closed"]:
+        yield _explain_closed_topics(risks)
+
+
+def _explain_closed_topics(risks: Collection[Risk]) -> str:
+    """Name every topic, because each one stays closed until somebody runs the command for it."""
+    names = [risk.topic for risk in risks]
+    listed = ", ".join(format_names([name]) for name in names)
+    which, name = ("The topic", names[0]) if len(names) == 1 else ("Each topic", "TOPIC")
+    text = (
+        f"CLOSED: the settings of {listed} are lost. {which} admits nobody and deletes nothing "
+        "until its owner runs `cursus topic alter --read-acl READERS --write-acl WRITERS "
+        "--cleanup-policy POLICY --retention-hours 0 --retention-bytes 0 "
+        f"{quote_operands(name)}`. "
+        "To admit everyone, as a broker without logins needs it, put `--auth-policy open` in place "
+        "of both lists. POLICY is delete or compact, and 0 is the broker's default retention"
+    )
+    if compacted := [risk for risk in risks if risk.sources]:
+        text += f". Note that {_format_sources(compacted)} compacts {_format_topics(compacted)}"
+    return text
 
 
 def _format_topics(risks: Iterable[Risk]) -> str:

@@ -78,8 +78,9 @@ def add_access_risks(report: Report, sources: Mapping[str, access_risks.Policies
         if differing:
             other_policies[name] = differing
     report = msgspec.structs.replace(report, other_policies=other_policies)
-    # Without an ``expected.json``, a restore gives the other topics the default policy.
-    restored_policies = {topic: saved_policies.get(topic, Policy()) for topic in topics}
+    # Without an ``expected.json``, a restore closes the other topics.
+    closed = access_risks.closed_policy()
+    restored_policies = {topic: saved_policies.get(topic, closed) for topic in topics}
     return msgspec.structs.replace(report, access=report.find_access_risks(restored_policies))
 
 

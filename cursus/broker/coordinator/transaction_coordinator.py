@@ -30,7 +30,6 @@ docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -59,8 +58,6 @@ MAX_IDS: Final = 100_000
 MAX_ID_BYTES: Final = 1024
 MAX_RECORDS: Final = 10_000
 MAX_OFFSETS: Final = 10_000
-#: The broker chooses producer IDs with this prefix.
-PRODUCER_PREFIX: Final = "txn-"
 #: Bytes of a frame that are kept free of records and offsets. They are enough for the other fields
 #: in every later state, so a full transaction can still be committed or aborted.
 _FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
@@ -213,13 +210,13 @@ class Coordinator:
     def initialise(self, transactional_id: str) -> Transaction:
         """Give an ID its next epoch. This fences its producer and drops an open transaction."""
         transactional_id = enum_text(transactional_id)
-        name = _encode_utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
+        _encode_utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
         previous = self._journal.latest(transactional_id)
         if previous is None:
             if len(self._journal.states) >= MAX_IDS:
                 text = f"the broker already has {MAX_IDS} transactional IDs"
                 raise StoreError("transaction_limit_exceeded", text)
-            previous = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
+            previous = Transaction(producer=journal_format.derive_producer_id(transactional_id))
         epoch = self._transactions.next_epoch(transactional_id)
         now = self._clock()
         # This raises an error if the epoch does not fit into a commit marker.

@@ -39,6 +39,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -57,6 +58,8 @@ from cursus.formats.json.schema import U64, Member, Reader, Table
 from cursus.formats.metadata.packed_sequence import PackedSequence
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
+#: The broker chooses producer IDs with this prefix.
+PRODUCER_PREFIX: Final = "txn-"
 #: The bytes of a frame besides its payload: the length and the checksum.
 OVERHEAD: Final = 8
 _U32: Final = struct.Struct(">I")
@@ -394,6 +397,12 @@ def _build_envelope(
     if use_later_rules and transaction.epoch < 0:
         raise FormatError("journal_epoch_negative", f"epoch {transaction.epoch}")
     return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown_members)
+
+
+def derive_producer_id(transactional_id: str) -> str:
+    """Return the producer ID that a broker gives to a transactional ID."""
+    name = transactional_id.encode("utf-8", "surrogateescape")
+    return PRODUCER_PREFIX + sha256(name).hexdigest()[:16]
 
 
 def apply_delta(latest: Mapping[str, Transaction], delta: Values) -> Transaction:

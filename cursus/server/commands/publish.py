@@ -21,12 +21,12 @@ from functools import partial
 from typing import Final
 
 from cursus import layout
-from cursus.broker.coordinator.transaction_coordinator import PRODUCER_PREFIX
 from cursus.broker.partition.aggregates import NotReadyError, PrefetchedDigests
 from cursus.broker.partition.partition import Accepted
 from cursus.catalogue.findings import FormatError
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.json.canonical import quote
+from cursus.formats.metadata.journal import PRODUCER_PREFIX
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
 from cursus.server.context.request import Call

@@ -1,11 +1,14 @@
 """List what the old storage had or may have had, and the recovered directory does not.
 
-A recovery can lose data at two stages. First the *salvage* exports the readable records, and its
-``report`` says what it could not read or does not trust. Then the restore sends them to a new
-broker, and ``restore_plan`` says what it had to leave out. This module turns both into entries for
-the operator, the most serious first.
+A recovery can lose data at two stages. First the *salvage* finds the readable records, and its
+``report`` says what it could not read or does not trust. Then the plan of the rebuild, or the
+``restore_plan`` of a translation, leaves out what no broker would accept. This module turns both
+into entries for the operator, the most serious first.
+
+``cursus repair`` demands ``--accept-loss`` exactly if there is an entry.
 """
 
+import os
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
@@ -13,9 +16,21 @@ from cursus import restore
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
-from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
+from cursus.formats.recovery.salvage_report import (
+    HELD_BACK,
+    Difference,
+    Report,
+    Salvaged,
+    SavedGroup,
+)
+from cursus.formats.segment.loss_record import EXPLANATIONS, Loss, count_lost
+from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
+from inspect_db.check.transaction_text import describe_incomplete
+from inspect_db.recovery.rebuild.groups import GroupPlan
+from inspect_db.recovery.rebuild.logs import LogPlan
+from inspect_db.recovery.rebuild.store import Rebuild
 from inspect_db.recovery.result import Missing, RecoveredTopic
 
 _UNVERIFIED_GROUPS: Final = (
@@ -24,7 +39,96 @@ _UNVERIFIED_GROUPS: Final = (
 )
 
 
-def list_missing(
+def list_missing_after_rebuild(
+    report: Report, rebuild: Rebuild, topics_without_settings: Sequence[str]
+) -> Iterator[Missing]:
+    """Yield one entry for each kind of loss. The ranges are those that get loss records."""
+    logs = list(rebuild.logs.values())
+    yield from _list_lost_offsets(logs)
+    yield from _list_held_back(logs)
+    yield from _list_doubts(report, has_lost_records=any(it.losses for it in logs))
+    yield from _list_differing_records(report, "")
+    if count := len(rebuild.left_out):
+        text = "Left out topics or groups that no broker accepts. The old directory keeps them"
+        yield Missing("left_out", count, text, rebuild.left_out)
+    if sentences := list(describe_incomplete(report.incomplete_transactions, None)):
+        first, *others = (text.removesuffix(".") for text in sentences)
+        yield Missing("transactions", count=None, text=first, details=tuple(others))
+    yield from _list_lost_settings(topics_without_settings)
+    yield from _list_repeating_groups(rebuild.groups, logs)
+    yield from _list_unverified_groups(report)
+
+
+def _list_lost_offsets(logs: Sequence[LogPlan]) -> Iterator[Missing]:
+    """The records that are gone, and the ends of logs that may be."""
+    losses = [(log, it) for log in logs for it in log.losses]
+    if lost := [(log, it) for log, it in losses if it.reason not in {"held_back", "unknown_end"}]:
+        count = sum(it.last + 1 - it.first for _, it in lost)
+        text = f"The records at {format_quantity(count, 'offset')} are lost"
+        if count == 1:
+            text = "The record at 1 offset is lost"
+        ranges = (f"{_name_range(log, it)}, because {EXPLANATIONS[it.reason]}" for log, it in lost)
+        yield Missing("lost", count, text, tuple(ranges))
+    if jumps := [(log, it) for log, it in losses if it.reason == "unknown_end"]:
+        text = (
+            f"The end of {format_quantity(len(jumps), 'partition')} is unknown, so records may be "
+            "lost there. New records skip ahead, so that no offset is used twice"
+        )
+        ends = (
+            f"{_name_log(log)}, from offset {it.first} on; the log continues at {it.last + 1}"
+            for log, it in jumps
+        )
+        yield Missing("unknown_end", count=None, text=text, details=tuple(ends))
+
+
+def _list_held_back(logs: Sequence[LogPlan]) -> Iterator[Missing]:
+    """The intact events that a broker cannot serve, because their aggregate skips a version."""
+    if count := sum(count for log in logs for count, _ in log.held_back.values()):
+        aggregates = (
+            f"{_name_log(log)}: {format_quantity(count, 'event')} of "
+            f"{format_names([os.fsdecode(key)])}, because version {version} is missing"
+            for log in logs
+            for key, (count, version) in log.held_back.items()
+        )
+        ranges = (
+            _name_range(log, it) for log in logs for it in log.losses if it.reason == "held_back"
+        )
+        text = (
+            f"{format_quantity(count, 'event')} after a lost one "
+            f"{'is' if count == 1 else 'are'} held back, and saved in {HELD_BACK}/"
+        )
+        yield Missing("held_back", count, text, (*aggregates, *ranges))
+
+
+def _list_repeating_groups(
+    groups: Sequence[GroupPlan], logs: Sequence[LogPlan]
+) -> Iterator[Missing]:
+    """The groups that continue from an earlier commit, or from the beginning."""
+    details = []
+    for group in (it for it in groups if it.repeats):
+        starts = [
+            (log, group.offsets.get(log.key[0], {}).get(log.key[1], 0))
+            for log in logs
+            if topic_matches(group.topic, log.key[0])
+        ]
+        unread = sum(_count_records_from(log, offset) for log, offset in starts)
+        origin = "an earlier commit" if any(offset for _, offset in starts) else "the beginning"
+        details.append(
+            f"{format_names([group.name])} continues from {origin}, and may get up to "
+            f"{format_quantity(unread, 'record')} again, because {group.repeats}"
+        )
+    if count := len(details):
+        text = f"The last commits of {format_quantity(count, 'group')} may be lost"
+        yield Missing("positions", count, text, tuple(details))
+
+
+def _count_records_from(log: LogPlan, offset: int) -> int:
+    """Return an upper bound for the records from this offset on."""
+    first = max(offset, log.start)
+    return max(min(log.end - first - count_lost(log.losses, first, log.end), log.records), 0)
+
+
+def list_missing_after_translation(
     report: Report,
     restore_plan: restore.Plan,
     topics: Sequence[RecoveredTopic],
@@ -34,15 +138,13 @@ def list_missing(
 
     ``topics`` were counted in the new directory.
     """
-    yield from list_missing_records(report)
-    yield from _list_differing_records(report)
+    yield from _list_missing_records(report)
+    yield from _list_differing_records(report, "old ")
     if restore_plan.left_out:
         yield _describe_left_out(report, restore_plan, topics)
-    if topics_without_settings:
-        count = len(topics_without_settings)
-        text = f"The settings of {format_quantity(count, 'topic')} could not be recovered"
-        yield Missing("settings", count, text, tuple(topics_without_settings))
-    yield from _list_missing_groups(report, restore_plan)
+    yield from _list_lost_settings(topics_without_settings)
+    yield from _list_groups_without_offsets(report, restore_plan)
+    yield from _list_unverified_groups(report)
     if report.later_release:
         text = "Keep the old directory, because the new one lacks what only upstream can store"
         yield Missing("later_release", count=None, text=text, details=report.later_omissions)
@@ -51,7 +153,13 @@ def list_missing(
         yield Missing("unknowable", count=None, text=text, details=report.old_format_limits)
 
 
-def list_missing_records(report: Report) -> Iterator[Missing]:
+def _list_lost_settings(topics: Sequence[str]) -> Iterator[Missing]:
+    if count := len(topics):
+        text = f"The settings of {format_quantity(count, 'topic')} could not be recovered"
+        yield Missing("settings", count, text, tuple(topics))
+
+
+def _list_missing_records(report: Report) -> Iterator[Missing]:
     """The records that the salvage lacks, may lack or distrusts."""
     partitions = report.partitions
     changed = [
@@ -81,15 +189,21 @@ def list_missing_records(report: Report) -> Iterator[Missing]:
         ends = (f"{_name_partition(it)} had reached old offset {it.lost_log_end}" for it in gone)
         text = f"The records of {format_quantity(len(gone), 'lost partition')} are missing"
         yield Missing("lost_logs", len(gone), text, tuple(ends))
-    # Besides exact gaps, there can be signs of a loss whose size is unknown.
+    yield from _list_doubts(report, has_lost_records=bool(gaps or gone))
+
+
+def _list_doubts(report: Report, *, has_lost_records: bool) -> Iterator[Missing]:
+    """The signs of a loss whose size is unknown, and the records that are not trusted."""
+    partitions = report.partitions
     all_signs = (text for it in partitions for text in it.list_loss_signs(report.harmless_problems))
     if signs := tuple(dict.fromkeys(all_signs)):
-        text = f"{'More records' if gaps or gone else 'Records'} may be missing"
+        text = f"{'More records' if has_lost_records else 'Records'} may be missing"
         if count := sum(item.possibly_committed for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", count=None, text=text, details=signs)
     # Doubtful records may be corrupt, and conflicting ones share an offset with another record.
-    if (count := sum(it.doubtful + it.conflicting for it in partitions) - len(changed)) > 0:
+    uncertain = (it.doubtful + it.conflicting - len(it.changed_without_copy) for it in partitions)
+    if (count := sum(uncertain)) > 0:
         files = (
             path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
         )
@@ -100,14 +214,14 @@ def list_missing_records(report: Report) -> Iterator[Missing]:
         yield Missing("doubtful", count, text, tuple(files))
 
 
-def _list_differing_records(report: Report) -> Iterator[Missing]:
+def _list_differing_records(report: Report, offset_prefix: str) -> Iterator[Missing]:
     """The records that differ from a backup, and were not replaced with its version."""
     differing_files = {(it.topic, it.partition): it.differing_file for it in report.partitions}
     details = []
     for item in report.differences:
         if item.is_unresolved:
             file = differing_files.get((item.topic, item.partition))
-            details.append(f"{_name_partition(item)}, old {describe_choice(item, file)}")
+            details.append(f"{_name_partition(item)}, {offset_prefix}{describe_choice(item, file)}")
     if count := len(details):
         text = (
             f"{format_quantity(count, 'record')} may be wrong, because a backup has another version"
@@ -137,20 +251,27 @@ def _describe_left_out(
     return Missing("left_out", sum(lacking.values()), text, tuple(restore_plan.left_out))
 
 
-def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
-    """The groups without exact offsets, and whether whole groups are lost.
+def _list_inexact_groups(report: Report) -> list[SavedGroup]:
+    exact = {item.group for item in report.groups_with_exact_offsets}
+    return [item for item in report.groups if item.group not in exact]
+
+
+def _list_groups_without_offsets(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
+    """The groups to which a translation cannot give exact offsets.
 
     Such a group may fall back on an earlier commit. Those in ``fallback_positions`` only redeliver
     records, whereas those in ``unproven_positions`` may skip some.
     """
-    exact = {item.group for item in report.groups_with_exact_offsets}
-    inexact = [item for item in report.groups if item.group not in exact]
-    if inexact:
+    if inexact := _list_inexact_groups(report):
         with_earlier_commit = {item.group for item in restore_plan.fallback_positions}
         text = _describe_offsets([item.group for item in inexact], with_earlier_commit)
         if restore_plan.unproven_positions:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
         yield Missing("positions", len(inexact), text, tuple(_list_reasons(inexact)))
+
+
+def _list_unverified_groups(report: Report) -> Iterator[Missing]:
+    inexact = _list_inexact_groups(report)
     # Whole groups may be lost if the salvage says so, or if offsets are incomplete although every
     # known group has exact ones.
     if report.groups_missing or not (inexact or report.has_all_positions):
@@ -187,6 +308,14 @@ def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
         names.setdefault(group.inexact_reason, []).append(group.group)
     for why, group_names in names.items():
         yield f"{format_names(group_names)}, because {why}" if why else format_names(group_names)
+
+
+def _name_log(log: LogPlan) -> str:
+    return "{} partition {}".format(*log.key)
+
+
+def _name_range(log: LogPlan, loss: Loss) -> str:
+    return f"{_name_log(log)}, {format_range('offset', loss.first, loss.last)}"
 
 
 def _name_partition(item: Salvaged | Difference) -> str:

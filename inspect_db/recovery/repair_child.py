@@ -41,7 +41,7 @@ from inspect_db.incident.assess import assess
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage.backups.choice import choose_copies, describe_choice
 from inspect_db.sources.file_types import is_archive
-lazy from inspect_db.recovery import result, run
+lazy from inspect_db.recovery import result, run, summary
 lazy from inspect_db.recovery.request import RecoveryRequest
 
 
@@ -141,13 +141,14 @@ class RepairInspector:
     @_explain_errors()
     def preview(self, new_dir: str) -> Sequence[str]:
         """List what :meth:`build` would lose."""
-        return _format_losses(run.preview(self._make_request(new_dir), self._checked))
+        return list(summary.format_losses(run.preview(self._make_request(new_dir), self._checked)))
 
     @_explain_errors()
     def build(self, new_dir: str) -> Built:
         """Build the directory."""
-        report = run.recover(self._make_request(new_dir), self._checked)
-        return _describe_build(report)
+        plans: list[Plan] = []
+        report = run.recover(self._make_request(new_dir), self._checked, plans.append)
+        return _describe_build(report, plans[-1])
 
     def read_report(self, new_dir: str) -> Built:
         """Return what an earlier run has built. Its installation must end even without a report."""
@@ -208,10 +209,6 @@ def _describe_repair(repair: Repair) -> Repaired:
     )
 
 
-def _describe_build(report: result.RecoveryReport) -> Built:
-    return Built(_format_losses(report.missing), ())
-
-
-def _format_losses(missing: Sequence[result.Missing]) -> list[str]:
-    lines = ((f"{it.text}.", *(f"  {text}" for text in it.details)) for it in missing)
-    return [safe_line(line) for item in lines for line in item]
+def _describe_build(report: result.RecoveryReport, plan: Plan | None = None) -> Built:
+    losses = list(summary.format_losses(report.missing))
+    return Built(losses, list(summary.format_advice(report)), plan)

@@ -2,8 +2,8 @@
 
 The command builds a request, and ``run`` carries it out.
 
-A recovery saves the readable records of ``source`` (the *salvage*), and sends them to a temporary
-*private broker* on a new directory. ``fill_from`` lists the backups that may supply lost records.
+A recovery writes the readable records of ``source`` into a new directory. ``fill_from`` lists the
+backups that may supply lost records.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
-from inspect_db.bootstrap.cutover import RecoveryPaths, estimate_recovery_bytes
+from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.failure import Failure
 from inspect_db.recovery.private_broker import INHERITED_SETTINGS
 from inspect_db.salvage.backups.choice import choose_copies
@@ -50,14 +50,14 @@ class RecoveryRequest:
     same_topics: Sequence[str] = ()
     #: Commit the exact consumer offsets of a translation. A rebuild always keeps them.
     commits_offsets: bool = True
-    #: The caller installs the new directory at once, so it needs no checksum list.
+    #: The caller installs the new directory at once, so it needs no checksum list and no steps.
     is_installed_at_once: bool = False
     #: The user has turned off the configured backups, so a printed command must do that too.
     no_backups: bool = False
 
     @property
     def broker_settings(self) -> dict[str, Any]:
-        """The settings of the private broker."""
+        """The settings that shape the new directory, and those of the private broker."""
         return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in INHERITED_SETTINGS}
 
     def _list_copies(self) -> Iterator[Copy]:
@@ -92,30 +92,30 @@ class RecoveryRequest:
                 hasher.update(ascii(facts).encode())
         return hasher.hexdigest()
 
-    def require_free_space(self, size: int) -> None:
-        """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
+    def require_free_space(self, size: int, *, runs_broker: bool = True) -> None:
+        """Raise :class:`Failure` unless ``size`` bytes fit, besides what a broker keeps free."""
         parent = os.path.dirname(self.paths.new_dir)
-        limits = self.broker_settings
         disk = DiskSpace.measure(parent)
-        if not disk.has_space_for(size + (reserve := disk.reserve(limits))):
-            raise Failure(
-                f"{parent} has {format_size(disk.free, 'MiB')} free, but the recovery "
-                f"needs about {format_size(size, 'MiB')}, "
-                f"and it runs a broker there, which keeps {format_size(reserve, 'MiB')} free "
-                "(storage_min_free_bytes and storage_min_free_percent). Free some space, or choose "
-                "another disk with -o"
+        reserve = disk.reserve(self.broker_settings) if runs_broker else 0
+        if disk.has_space_for(size + reserve):
+            return
+        need = f"the recovery needs about {format_size(size, 'MiB')}"
+        if runs_broker:
+            need += (
+                f", and it runs a broker there, which keeps {format_size(reserve, 'MiB')} free "
+                "(storage_min_free_bytes and storage_min_free_percent)"
             )
+        option = "--archive" if self.is_installed_at_once else "-o"
+        raise Failure(
+            f"{parent} has {format_size(disk.free, 'MiB')} free, but {need}. Free some space, or "
+            f"choose another disk with {option}"
+        )
 
 
 def require_outside(path: str, input_dir: str) -> None:
     """Raise :class:`Failure` if ``path`` is in the directory ``input_dir``."""
     if is_inside(path, input_dir):
         raise Failure(f"nothing may be written in {input_dir}; choose a path outside it with -o")
-
-
-def estimate_size(source: sources.Source) -> int:
-    """An estimate of the bytes that the salvage and the new directory need together."""
-    return estimate_recovery_bytes(_list_files(source))
 
 
 def _list_file_states(input_path: str) -> Iterator[tuple[str, int, int, int]]:

@@ -56,6 +56,9 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     complete: bool
+    #: True after a rebuild. After a translation, ``why_offsets_change`` is a clause that says why.
+    keeps_offsets: bool = False
+    why_offsets_change: str | None = None
     source: str
     new_dir: str
     salvage_dir: str = msgspec.field(name="salvage")
@@ -66,7 +69,10 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     open_topics: tuple[str, ...]
     settings_file: str | None = msgspec.field(name="expected")
     rerun_command: str | None = msgspec.field(name="repeat")
+    #: Empty exactly if nothing is or may be lost.
     missing: tuple[Missing, ...]
+    #: Sentences for the owners of the applications. The steps of a translation have them too.
+    advice: tuple[str, ...] = ()
     notes: tuple[str, ...]
     steps: tuple[Step, ...]
     request_digest: str = msgspec.field(name="request")
@@ -94,9 +100,9 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     caveats: tuple[str, ...] = ()
     #: Aggregates have, or may have, an earlier version than before the loss.
     aggregates_go_back: bool = False
-    #: The groups to which ``--commit-offsets`` has given offsets above 0.
+    #: The groups to which a translation has given offsets above 0.
     committed_groups: tuple[str, ...] = ()
-    #: The groups of which that option has left out offsets, because they need a decision.
+    #: The groups of which it has left out offsets, because they need a decision.
     uncommitted_groups: tuple[str, ...] = ()
     #: As in the report of the salvage, with the old offsets.
     passed_records: tuple[PassedRange, ...] = ()

@@ -17,7 +17,6 @@ from cursus.console.name_lists import format_names
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import RecoveryPaths
-from inspect_db.check.assessment import Step
 from inspect_db.check.steps import find_command, format_step, lay_out
 from inspect_db.check.transaction_text import describe_incomplete
 from inspect_db.incident.applications import KEEP_LATER_EVENTS
@@ -30,13 +29,14 @@ _MOST_DETAILS: Final = 3
 #: saved but not restored, and ``differing`` ones have another version in a backup.
 _RECORD_KINDS: Final = frozenset(
     {"changed", "lost", "lost_logs", "possibly_lost", "doubtful", "left_out", "differing"}
+    | {"unknown_end", "held_back"}
 )
 #: Groups have lost their exact offsets (``positions``), or whole ``groups`` may be lost.
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
 #: The other kinds are doubts: a group without proven offsets may never have had any.
 _CERTAIN_KINDS: Final = frozenset(
-    {"changed", "lost", "lost_logs", "doubtful", "left_out", "settings"}
+    {"changed", "lost", "lost_logs", "doubtful", "left_out", "held_back", "settings"}
 )
 
 
@@ -60,6 +60,21 @@ def format_screen(result: RecoveryReport) -> list[str]:
         if fits_one_screen(lines := list(_format_lines(result, layout))):
             return lines
     return [*_format_lines(result, _Layout(kind_count)), *_repeat_result(result)]
+
+
+def format_losses(missing: Sequence[Missing]) -> Iterator[str]:
+    """Yield the losses of a rebuild with all their details, for a decision about them."""
+    for item in missing:
+        yield f"{safe_text(item.text)}."
+        yield from (f"  {safe_text(text)}" for text in item.details)
+
+
+def format_advice(result: RecoveryReport) -> Iterator[str]:
+    """Yield what the operator must know and do once a rebuilt directory is installed."""
+    yield from _list_access_warnings(result)
+    yield from _list_other_warnings(result)
+    yield from (f"Note: {safe_text(text)}." for text in result.caveats)
+    yield from map(safe_text, result.advice)
 
 
 def _repeat_result(result: RecoveryReport) -> Iterator[str]:
@@ -93,6 +108,12 @@ def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
         yield f"WARNING: {OUTDATED_MANIFEST}"
 
 
+def _list_other_warnings(result: RecoveryReport) -> Iterator[str]:
+    for text in result.backup_settings_notes:
+        yield f"CHECK WHO HAS ACCESS: {safe_text(text)}."
+    yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
+
+
 def _choose_headline(result: RecoveryReport) -> str:
     if result.complete:
         return "RECOVERED COMPLETELY"
@@ -118,36 +139,32 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     def shorten_path(path: str) -> str:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
+    if result.why_offsets_change:
+        yield f"OFFSETS CHANGE, because {result.why_offsets_change}."
     yield from _list_access_warnings(result)
     if result.settings_file:
         yield f"To change these settings, correct {shorten_path(result.settings_file)} and run:"
         yield Command(f"  {result.rerun_command}")
-    yield from (
-        f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.backup_settings_notes
-    )
-    yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
+    yield from _list_other_warnings(result)
     yield f"{_choose_headline(result)}: {safe_text(result.new_dir)}"
-    yield from (f"{text} The steps name the records." for text in _name_passed_groups(result))
+    yield from (f"{text} The records are named below." for text in _name_passed_groups(result))
     yield from _describe_contents(result)
     yield from (f"Note: {safe_text(text)}." for text in result.caveats)
     for number, item in enumerate(result.missing):
         yield f"{safe_text(item.text)}."
-        if number < detailed_kinds:
+        if number < detailed_kinds and _has_new_details(result, item):
             yield from _list_details(item, max_details)
-    if result.missing:
-        salvage_dir = os.path.basename(result.salvage_dir)
-        yield from map(safe_text, describe_incomplete(result.incomplete_transactions, salvage_dir))
-    yield from map(safe_text, _describe_offsets(result))
-    yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
+    yield from map(safe_text, result.advice if result.keeps_offsets else _describe_restart(result))
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
     hidden_count = len(result.notes[max_notes:])
     noun = "more note" if max_notes else "note"
     more = f" with {format_quantity(hidden_count, noun)}" if hidden_count else ""
     report = shorten_path(RecoveryPaths(result.new_dir).report)
-    yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage_dir)}."
+    saved = "Records that were left out" if result.keeps_offsets else "Salvaged records"
+    yield f"Report{more}: {report}. {saved}: {shorten_path(result.salvage_dir)}."
     if result.aggregates_go_back and any(item.kind == "left_out" for item in result.missing):
         yield KEEP_LATER_EVENTS
-    yield from _format_steps(result.steps)
+    yield from _format_steps(result)
 
 
 def _describe_contents(result: RecoveryReport) -> Iterator[str]:
@@ -157,6 +174,8 @@ def _describe_contents(result: RecoveryReport) -> Iterator[str]:
         counts.append(format_quantity(snapshots, "snapshot"))
     counts.append(format_quantity(len(result.topics), "topic"))
     yield f"Recovered {', '.join(counts)} and {format_quantity(len(result.groups), 'group')}."
+    if result.keeps_offsets:
+        yield "Every record keeps its offset."
     if replaced := sum(item.replaced for item in result.differences):
         records = format_quantity(replaced, "damaged record")
         yield f"Replaced {records} from backups. The salvage keeps the old bytes in replaced/."
@@ -166,8 +185,11 @@ def _describe_contents(result: RecoveryReport) -> Iterator[str]:
         yield "No lost records detected."
 
 
-def _describe_offsets(result: RecoveryReport) -> Iterator[str]:
-    """Say where the groups start."""
+def _describe_restart(result: RecoveryReport) -> Iterator[str]:
+    """Say what a translation means for transactions, groups and producers."""
+    if result.missing:
+        salvage_dir = os.path.basename(result.salvage_dir)
+        yield from describe_incomplete(result.incomplete_transactions, salvage_dir)
     if result.committed_groups:
         yield f"Committed the offsets of {format_names(result.committed_groups)}."
     if result.uncommitted_groups:
@@ -181,12 +203,16 @@ def _describe_offsets(result: RecoveryReport) -> Iterator[str]:
             yield "Consumer groups start at the first record."
         elif result.uncommitted_groups:
             yield "Without offsets, a group starts at the first record."
+    yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
+
+
+def _has_new_details(result: RecoveryReport, item: Missing) -> bool:
+    """Other lines list the topics without settings, and the groups of a translation."""
+    return item.kind not in _METADATA_KINDS or (result.keeps_offsets and item.kind == "positions")
 
 
 def _list_details(item: Missing, limit: int) -> Iterator[str]:
     """Yield an indented line for each of the first ``limit`` details."""
-    if item.kind in _METADATA_KINDS:
-        return  # other lines list these topics and groups, and the reasons change no step
     shown = item.details[:limit]
     hidden_count = len(item.details[limit:])
     more = f" (the report has {format_quantity(hidden_count, 'more detail')})"
@@ -194,11 +220,13 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
         yield f"  {safe_text(text)}{more if hidden_count and number == len(shown) else ''}"
 
 
-def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
+def _format_steps(result: RecoveryReport) -> Iterator[str]:
     """Yield the steps that remain."""
-    # Those before the installation, to stop the broker and to build the directory, are done. But
+    # A translation has the verdict's steps, of which those before the installation are done. But
     # only the operator knows whether the broker is still stopped.
-    if done := find_command(steps, "cursus replace") or 0:
+    steps = result.steps
+    done = 0 if result.keeps_offsets else find_command(steps, "cursus replace") or 0
+    if done:
         reminder = "Make sure that the broker and applications are stopped."
         yield f"{reminder} Continue with step {done + 1}."
     for number, step in enumerate(steps[done:], done + 1):

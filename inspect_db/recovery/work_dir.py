@@ -2,7 +2,7 @@
 
 ::
 
-    NEW-unfinished/recover.lock    held by the command and, from its start on, by its broker
+    NEW-unfinished/recover.lock    held by the command and by the broker of a translation
                    broker.log
                    naming          exists while the outputs below are renamed
                    salvage/        NEW-salvage
@@ -65,6 +65,10 @@ class StagingDirectory:
         for path in self._paths.outputs:
             if os.path.lexists(path):
                 raise name_taken_error(path)
+
+    def add_to_salvage(self, name: str, content: bytes) -> None:
+        """Write a further file into the finished salvage."""
+        write_durably(os.path.join(self.salvage, name), content)
 
     def publish_outputs(self) -> None:
         """Move the finished outputs to their final paths. The caller must have synced them."""

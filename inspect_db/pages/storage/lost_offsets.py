@@ -6,7 +6,7 @@ from typing import Final
 from cursus.formats.segment.loss_record import EXPLANATIONS, Loss, count_lost
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, read_if_available
-from inspect_db.values import SqlName, SqlNumber, to_sql_number
+from inspect_db.values import SqlName, SqlNumber, to_sql_name, to_sql_number
 
 _SOURCE: Final = """
 from lost_offsets
@@ -62,3 +62,16 @@ class Jumps:
     def remove_from(self, partition: int, offset: int) -> int:
         """Return the offset as it would be without the jumps before it."""
         return offset - count_lost(self.by_partition.get(partition, ()), 0, offset)
+
+
+def remove_jumps(connection: SqlConnection, timeline: JsonObject) -> list[JsonObject]:
+    """Return the points of a group's offset timeline, with offsets for its chart."""
+    series = [(it["topic"], it["partition"]) for it in timeline["series"]]
+    jumps = {topic: Jumps(connection, to_sql_name(topic)) for topic in dict(series)}
+
+    def convert(point: JsonObject) -> JsonObject:
+        pairs = zip(series, point["offsets"], strict=True)
+        offsets = [it and jumps[topic].remove_from(number, it) for (topic, number), it in pairs]
+        return point | {"offsets": offsets}
+
+    return [*map(convert, timeline["points"])]

@@ -91,6 +91,8 @@ def test_losses_are_named_and_are_no_lag_also_after_retention(log_dir):
     with start(log_dir) as runtime:
         expire(runtime.storage)
     assert rows(build(log_dir), RANGES) == LOST
+    problems = rows(path, "select distinct code from findings where severity <> 'info'")
+    assert problems == [("committed_offset_out_of_range",)]
     assert rows(path, "select distinct lost_at from lost_offsets") == [(installed,)]
     assert ask(path, "never_received", columns, group="early") == [
         (4, 5, "lost", "certain"),
@@ -151,6 +153,7 @@ def test_the_pages_say_when_and_why(log_dir):
         assert re.search(notice, read(path))
     assert "because the log had lost its end" in read(f"{topic}/0/offset/5000")
     assert "in transaction" not in read(f"{topic}/0/records")
+    assert "not drawn: the offsets that a repair" in read("/-/cursus/b/group/running")
     assert "kept all offsets" in read("/-/cursus/b/timeline")
     progress = site.json(f"{topic}.json")["progress"]
     assert (progress["log_end"], progress["skipped_offsets"]) == (11, FAR - 10)

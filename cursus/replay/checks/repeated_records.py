@@ -2,7 +2,7 @@
 
 A start knows nothing of a closed segment that was moved or compressed. So it writes the records of
 an interrupted commit once more, and takes a producer's retry for a new record. When that segment
-comes back, consumers get both::
+comes back, the log has both, and a broker hides the earlier copy of a commit::
 
     segment 10, which was away   pay:1  pay:2  commit
     segment 13                   pay:1  pay:2  commit
@@ -166,7 +166,7 @@ def report_repeats(log: CheckedLog, repeats: Sequence[Repeat]) -> Iterator[Findi
         RECORDS_REPEATED,
         first.path,
         position=first.position,
-        message=f"consumers get {format_quantity(len(repeats), 'record')} twice: offset "
+        message=f"the log has {format_quantity(len(repeats), 'record')} twice: offset "
         f"{first.offset}, of {first.sender}, was written again at offset {first.later_offset}",
         topic=log.topic,
         partition=log.partition,

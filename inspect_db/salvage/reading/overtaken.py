@@ -15,9 +15,10 @@ Most records conflict with nothing. They are read as columns, to find the few th
 """
 
 import os
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, repeat
+from itertools import chain, islice, pairwise, repeat
 from typing import Final
 
 import numpy as np
@@ -26,7 +27,7 @@ from cursus import layout
 from cursus.formats.segment.columns import RecordColumns, from_records
 from cursus.replay.checks.repeated_records import identify
 from inspect_db.salvage.reading import blocks
-from inspect_db.salvage.reading.extents import Extents
+from inspect_db.salvage.reading.extents import Extents, overlaps_another
 from inspect_db.salvage.reading.log import Log
 
 #: Records of short extents are converted to columns in groups of this size.
@@ -60,8 +61,12 @@ def withdraw_overtaken_copies(log: Log, known_end: int = 0) -> Overtaken:
 def withdraw_repeated_records(log: Log) -> None:
     """Remove the log's own records that a start has written again while their segment was away."""
     partition = log.plan.partitions.get(log.key)
-    if partition and (offsets := partition.transactions.repeated_offsets):
-        log.withdraw_copies(superseded=offsets, lost=())
+    offsets = set(partition.transactions.repeated_offsets if partition else ())
+    # The startup check has compared neither the records after damage nor those of backups.
+    if log.filled_ranges or (partition and partition.log.damaged):
+        offsets.update(_find_repeated_commits(log))
+    if offsets:
+        log.withdraw_copies(superseded=sorted(offsets), lost=())
 
 
 def find_resent(log: Log, source: Log, copies: Extents, since: int) -> set[tuple[object, ...]]:
@@ -78,6 +83,41 @@ def find_last_events(log: Log) -> dict[bytes, tuple[int, ...]]:
         for key, event in blocks.find_highest_by_name(it.key, it.aggregate_version, it.offset + 1):
             last[key] = max(event, last.get(key, event))
     return last
+
+
+def _find_repeated_commits(log: Log) -> Iterator[int]:
+    """Yield the offsets of the transactional records that a later segment has again."""
+    if overlaps_another(log.trusted_extents).any():
+        return  # an offset does not name one record
+    bases = sorted(log.gap_classifier.segment_bases)
+    for key, span in _find_transactions_across_segments(log, bases).items():
+        seen: dict[tuple[object, ...], int] = {}
+        for columns in _read_columns(log, log.slice_extents(span.start, span.stop)):
+            is_selected = columns.has_transaction_key(np.arange(len(columns)), {key})
+            for record in columns.rows(is_selected & (columns.sequence != 0)).records():
+                earlier = seen.get(identify(record), record.offset)
+                is_again = bisect_right(bases, earlier) < bisect_right(bases, record.offset)
+                if is_again and not record.is_control:
+                    yield earlier
+                seen[identify(record)] = record.offset
+
+
+def _find_transactions_across_segments(
+    log: Log, bases: Sequence[int]
+) -> dict[tuple[bytes, int], range]:
+    """Return the offsets of each transaction that has records in more than one segment."""
+    spans = {}
+    # An unfinished commit keeps its ID from beginning the next epoch, so only the last one matters.
+    starts: dict[bytes, tuple[int, int]] = {}
+    entries = chain(blocks.read_transaction_entries(log), [((b"", 0), log.end, b"")])
+    for ((name, epoch), offset, marker), (_, stop, _) in pairwise(entries):
+        if marker:
+            continue
+        if name not in starts or starts[name][0] != epoch:
+            starts[name] = epoch, offset
+        elif bisect_right(bases, starts[name][1]) < bisect_right(bases, offset):
+            spans[name, epoch] = range(starts[name][1], stop)
+    return spans
 
 
 def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken) -> None:

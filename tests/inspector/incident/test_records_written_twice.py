@@ -3,13 +3,14 @@
 When that log comes back, by a repair or by hand, no consumer may get the records twice.
 """
 
+import json
 import os
 import shutil
 import subprocess
 
 import pytest
 from support.operator_site import site
-from support.rides import copy
+from support.rides import copy, zero
 
 from cursus import layout
 from cursus.broker.machine import this_machine
@@ -17,6 +18,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
+from inspect_db.salvage import salvage
 
 __all__ = ["site"]  # a fixture
 
@@ -104,12 +106,31 @@ def test_the_startup_check_finds_the_records_when_the_log_is_back(site, frames, 
     assert f'{records} twice: offset 2, of transaction "pay"' in found.message
 
 
-def test_a_broker_still_starts_and_warns(site, caplog):
+@pytest.mark.slow
+@pytest.mark.parametrize(("frames", "others"), [(1, 1), (4, 70)])
+def test_a_broker_warns_and_serves_only_the_later_copy(site, caplog, frames, others):
+    kill_inside_commit(site, frames)
+    start_without_log(site)
+    with site.storage() as storage:  # many records of transactions are read as columns
+        decide(storage, ["other"] * others)
+        storage.finish_transaction("pay")
+    (site.work / "moved").rename(site.logs / LOST)
+    site.send("first", ["last"])
+    assert f"the log has {min(frames, 3)} record" in caplog.text
+    site.run("systemctl start cursus")
+    assert site.read("first") == [*LEDGER, *["other"] * others, "last"]
+
+
+@pytest.mark.parametrize("lost", ["plain", "pay-2"])
+def test_a_salvage_finds_the_copy_that_follows_damage(site, lost):
     kill_inside_commit(site)
     start_without_log(site)
     (site.work / "moved").rename(site.logs / LOST)
-    site.send("first", ["last"])
-    assert "consumers get 3 records twice" in caplog.text
+    zero(site.logs / LOST, *[LEDGER.index(lost) - 1] * 2)
+    salvage(str(site.logs), str(site.work / "saved"))
+    lines = (site.work / "saved" / "first-0.jsonl").read_text().splitlines()
+    expected = [it for it in LEDGER if (it, lost) != ("plain", "plain")]
+    assert [json.loads(it)["value"] for it in lines] == expected
 
 
 def test_other_records_with_the_same_epoch_and_sequences_are_no_repeats(site):

@@ -1,7 +1,7 @@
 """What a rebuild makes of the topics, the groups and the journal.
 
 In ``support.rides``, each of 15 transactions of the ID ``bill`` has written one payment and its
-marker, and has committed the next ride for the group ``billing``. ``notify`` has committed 8 and 13.
+marker, and has committed the next ride for ``billing``. ``notify`` has committed 8 and 13.
 """
 
 import shutil
@@ -45,7 +45,7 @@ def check(log_dir):
 def rebuild(log_dir, *backups, expected=None):
     """Return the plan and the startup check of its result, which must have no warning."""
     NEW.mkdir()
-    with open_salvage(str(log_dir), fill_from=[*map(str, backups)]) as salvage:
+    with open_salvage(str(log_dir), fill_from=[*map(str, backups)], may_rebuild=True) as salvage:
         saved = salvage.directory.save_left_out(None)
         planned = plan_rebuild(salvage.directory, saved, expected, {})
         planned.write(NEW)

@@ -134,7 +134,7 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
     only_records = release == "244212b"  # later ones also save the settings and groups of a topic
     assert "holds only the topic parcels" in said or only_records
     assert ("lacks the settings of topics, empty topics and partitions" in said) == only_records
-    assert ("access for everyone" in said) == (only_records and not expect)
+    assert ("CLOSED: " in said) == (only_records and not expect)
     assert "COMPLETELY" not in said
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         assert parcels(runtime.storage) == PARCELS

@@ -1,6 +1,8 @@
-"""No result exposes a topic without naming it."""
+"""A topic whose settings are lost is closed, and no result exposes a topic without naming it."""
 
 import json
+import re
+import shlex
 import shutil
 
 import pytest
@@ -8,9 +10,14 @@ from click.testing import CliRunner
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.main import main
 from cursus.cli.replace import replace as replace_command
+from cursus.client import PermissionDenied
+from cursus.client.sync import Client, Consumer
 from cursus.formats.metadata.access_risks import Risk
+from cursus.formats.metadata.manifest import Policy
 from cursus.formats.record import Record
+from cursus.testing import Broker
 from inspect_db import bootstrap
 from inspect_db.check.assessment import Step
 from inspect_db.cli.program import run
@@ -19,6 +26,7 @@ from inspect_db.recovery.summary import format_screen
 from inspect_db.salvage import salvage_with_report
 
 DOOR = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}
+CLOSED = Policy(retention_hours=876_000, retention_bytes=2**62, auth_policy="acl")
 
 
 @pytest.fixture
@@ -56,18 +64,62 @@ def kinds(result):
 @pytest.mark.parametrize(
     ("old", "new"), [(b"auth_policy", b"cuth_policy"), (b'"acl"', b'"acm"')], ids=["name", "value"]
 )
-def test_a_flipped_bit_leaves_the_topic_protected_and_in_doubt(logs, version, old, new):
+def test_a_flipped_bit_in_its_policy_closes_a_topic(logs, version, old, new):
     edit(logs, old, new)
     path = logs / layout.MANIFEST
     path.write_bytes(path.read_bytes().replace(b'"version": 3', b'"version": ' + version))
     plan = bootstrap.plan(str(logs))
     (topic,) = plan.expectations.topics
-    assert (topic.auth_policy, topic.read_acl, kinds(plan)) == (
-        "acl",
-        ("hr",),
-        ["unknown_settings"],
-    )
+    assert (topic.policy, kinds(plan)) == (CLOSED, ["closed"])
     assert any("pay" in doubt for doubt in plan.doubts)
+
+
+def test_a_whole_entry_of_a_damaged_manifest_is_kept_and_in_doubt(logs):
+    with (logs / layout.MANIFEST).open("a") as file:
+        file.write("text")
+    plan = bootstrap.plan(str(logs))
+    assert (plan.expectations.topics[0].read_acl, kinds(plan)) == (("hr",), ["unknown_settings"])
+
+
+def call(broker, login, *words):
+    options = [f"--{name}={value}" for name, value in login.items()]
+    words = [*map(str, words), "--broker", broker.address, *options]
+    return CliRunner().invoke(main, words, catch_exceptions=False)
+
+
+def read(broker, login):
+    with Client(broker.address, **login) as client, Consumer(client, "pay", until="end") as records:
+        return [it.value for it in records]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_logins", [False, True])
+@pytest.mark.parametrize("path", ["rebuild", "translation", "restore"])
+def test_the_printed_command_opens_a_closed_topic(logs, tmp_path, capsys, path, has_logins):
+    (logs / layout.MANIFEST).write_text('{"version": 3, "topics": []}' if path == "rebuild" else "")
+    users = [{"principal": "hr", "token": "secret", "permissions": ["*"]}]
+    settings = {"enable_sasl": True, "sasl_users": users} if has_logins else {}
+    login = {"principal": "hr", "token": "secret"} if has_logins else {}
+    saved, new = tmp_path / "saved", tmp_path / "new"
+    words = ["salvage", logs, "-o", saved] if path == "restore" else ["recover", logs, "-o", new]
+    run([*map(str, words)])
+    said = capsys.readouterr().out
+    with Broker(new, **settings) as broker:
+        for _ in range(2 * (path == "restore")):  # a second run must not open it
+            said = call(broker, login, "restore", saved, "--execute").output
+        with Client(broker.address, **login) as client:
+            assert client.describe("pay").definition.policy == CLOSED
+            with pytest.raises(PermissionDenied):
+                read(broker, login)
+            command = re.search("`cursus (topic alter .*?)`", said)[1].replace("POLICY", "compact")
+            access = "--read-acl hr --write-acl hr" if has_logins else "--auth-policy open"
+            command = command.replace("--read-acl READERS --write-acl WRITERS", access)
+            assert call(broker, login, *shlex.split(command)).exit_code == 0
+            door = ("acl", ("hr",), ("hr",)) if has_logins else ()
+            assert client.describe("pay").definition.policy == Policy(
+                0, 0, "compact", "hash_key", *door
+            )
+        assert read(broker, login) == [b"secret"]
 
 
 def test_a_copy_outranks_a_damaged_entry_with_the_same_revision(logs, tmp_path):
@@ -120,36 +172,22 @@ def test_markers_show_a_lost_compaction_and_replace_repeats_the_warnings(logs, t
         runtime.storage.compact("pay", 0)
     assert bootstrap.plan(str(logs)).access == ()
     (logs / layout.MANIFEST).unlink()
-    assert kinds(bootstrap.plan(str(logs))) == ["unknown_settings", "lost_compaction"]
+    assert kinds(bootstrap.plan(str(logs))) == ["closed"]
     run(["recover", str(logs), "-o", str(tmp_path / "new")])
     words = ["--log-dir", logs, "--with", tmp_path / "new", "--archive", tmp_path / "archive"]
     for text in (capsys.readouterr().out, replace(*words)):
-        assert text.splitlines()[:2] == [
-            'OPEN TO EVERYONE: "pay", whose settings are unknown.',
-            'COMPACTION IS LOST: retention will delete live keys of "pay", which the old broker '
-            "compacts.",
-        ]
+        line = next(it for it in text.splitlines() if it.startswith("CLOSED: "))
+        assert line.endswith('Note that the old broker compacts "pay".')
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("loss", ["manifest", "entry"])
-def test_replace_warns_of_lost_settings_although_the_report_is_gone(logs, tmp_path, loss):
-    backup = shutil.copytree(logs, tmp_path / "backup")
-    if loss == "manifest":
-        (logs / layout.MANIFEST).unlink()
-    else:
-        shutil.rmtree(logs / layout.INTERNAL_TOPIC)
-        (logs / layout.MANIFEST).write_text('{"version": 3, "topics": []}')
-    run(["recover", str(logs), "-o", str(tmp_path / "new")])
-    moved = (tmp_path / "new").rename(tmp_path / "moved")
-    (empty := tmp_path / "new volume").mkdir()
-    for log_dir in (logs, empty):
-        words = ["--log-dir", log_dir, "--archive", tmp_path / "archive", "--with"]
-        assert replace(*words, moved).splitlines()[0] == (
-            f'OPEN TO EVERYONE: "pay", as {moved} says. Nothing shows the earlier settings.'
-        )
-        assert replace(*words, backup).startswith("The command will move")
-    alter(backup, auth_policy="open")
+def test_replace_warns_of_an_open_topic_whose_earlier_settings_are_lost(logs, tmp_path):
+    backup, moved = (shutil.copytree(logs, tmp_path / it) for it in ("backup", "moved"))
+    alter(moved, auth_policy="open")
+    (logs / layout.MANIFEST).unlink()
+    words = ["--log-dir", logs, "--archive", tmp_path / "archive", "--with"]
+    assert replace(*words, moved).splitlines()[0] == (
+        f'OPEN TO EVERYONE: "pay", as {moved} says. Nothing shows the earlier settings.'
+    )
     assert replace(*words, backup).startswith("The command will move")
 
 

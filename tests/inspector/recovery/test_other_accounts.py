@@ -41,6 +41,7 @@ def test_replace_warns_although_an_earlier_report_has_no_member_access():
     run(["recover", "logs", "-o", "new"])
     report = json.loads(Path("new-report.json").read_bytes())
     del report["access"]
+    report["open_topics"] = ["pay"]
     Path("new-report.json").write_text(json.dumps(report))
     said = CliRunner().invoke(replace, ["--log-dir=logs", "--with=new", "--archive=old"]).output
     assert said.startswith('OPEN TO EVERYONE: "pay", whose settings are unknown.\n')

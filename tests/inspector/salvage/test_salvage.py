@@ -212,7 +212,7 @@ def test_the_plan_names_topics_of_a_manifest_that_cannot_be_read(
     (topic,) = found.expectations.topics
     assert (topic.topic, topic.partitions) == ("t", 2)
     assert found.doubts == (
-        "the manifest has no valid settings for t; the default settings give everyone access",
+        "the manifest has no valid settings for t; such a topic admits nobody and deletes nothing",
     )
 
 

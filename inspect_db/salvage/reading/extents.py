@@ -55,7 +55,7 @@ Extents = NDArray[np.void]
 Mask = NDArray[np.bool_]
 NO_EXTENTS: Final[Extents] = np.empty(0, EXTENT_DTYPE)
 #: An extent is read at once, so it ends at the first possible place after a multiple of this size.
-_EXTENT_BYTES: Final = 1 << 20
+EXTENT_BYTES: Final = 1 << 20
 #: Older releases wrote out of order. At the end of a log, a record may have been written before
 #: this many lower offsets, which a crash then lost.
 _MAX_REORDERING: Final = 64
@@ -175,7 +175,7 @@ def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
     if older_release and not in_order.all():
         merges_with_next = _link_unordered(extents, merges_with_next)
     else:
-        file_chunk = position // _EXTENT_BYTES
+        file_chunk = position // EXTENT_BYTES
         merges_with_next &= in_order & (file_chunk[1:] == file_chunk[:-1])
     starts = np.flatnonzero(np.append(True, ~merges_with_next))
     merged = extents[starts]
@@ -207,7 +207,7 @@ def _link_unordered(extents: Extents, merges_with_next: Mask) -> Mask:
     is_broken[group_numbers[1:][~ends_group & ~merges_with_next]] = True
     # Apply the size limit to the start of each group, so that it never splits a group.
     group_positions = extents["position"][np.append(True, ends_group)]
-    file_chunk = (group_positions // _EXTENT_BYTES)[group_numbers]
+    file_chunk = (group_positions // EXTENT_BYTES)[group_numbers]
     in_whole_group = ~is_broken[group_numbers]
     mask: Mask = (
         merges_with_next

@@ -128,6 +128,7 @@ class Segment:
     ``ref`` describes the file, and ``number`` is its index in the log. The constructor does all the
     work: it scans the file, recovers records from the holes, and marks the doubtful ones.
     ``startup_scan`` is the result of the startup check for this file, which can save a search.
+    With its ``known_extents``, the file is not read at all.
     Without ``verify``, the checksum file is ignored. If a backup has shown that the log
     ``is_wrong``, a record with another length than its slot states has changed too.
     """
@@ -143,6 +144,7 @@ class Segment:
         startup_scan: SegmentScan | None,
         verify: bool = True,
         is_wrong: bool = False,
+        known_extents: Extents | None = None,
     ) -> None:
         if startup_scan is not None and any(map(is_unwritten_tail, startup_scan.findings)):
             ref = replace(ref, size=startup_scan.end_position)  # these zeros never held a record
@@ -164,7 +166,11 @@ class Segment:
         self.failed_slots: dict[int, Slot] = {}
         with open_checksums(evidence, ref) as checksums:
             self._checksums = checksums if verify else None
-            self.scan = self._scan(startup_scan)
+            if startup_scan is not None and known_extents is not None:
+                known_extents["segment"] = number
+                self.scan, self._pending_extents = startup_scan, [known_extents]
+            else:
+                self.scan = self._scan(startup_scan)
             self._merge_pending()
             if self.scan.end in {"torn", "damaged"}:
                 try:

@@ -20,6 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import compress, pairwise, repeat
+from typing import Final
 
 import numpy as np
 
@@ -42,7 +43,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.log_start import read_start_record
 from cursus.replay.checks.lost_end import KnownEnd
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, UnreadableError
 from cursus.replay.losses import find_first_restorable, find_retention_end, never_loses_log_start
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
@@ -72,7 +73,11 @@ from inspect_db.salvage.reading.frames import (
 )
 from inspect_db.salvage.reading.gaps import GapClassifier, mark_given_up
 from inspect_db.salvage.reading.journal_segment import JournalSegment
+from inspect_db.salvage.reading.plain_segments import derive_extents
 from inspect_db.salvage.reading.problems import list_known_ends, predates_manifests
+
+#: A segment with fewer bytes for each extent, such as a compacted one, would take too much memory.
+_MIN_BYTES_TO_KEEP: Final = 1 << 16
 
 
 class Log:
@@ -81,6 +86,7 @@ class Log:
     ``trusted_extents`` are ordered by offset, and ``doubtful_extents`` may be corrupt. ``end`` is
     the log end offset, and ``gaps`` explains each offset below it that has no record.
     ``wrong_logs`` are the paths of segments whose checksums a backup has confirmed.
+    ``scanned`` keeps segments for the next log of the same files, which then need no scan.
     """
 
     def __init__(
@@ -90,6 +96,7 @@ class Log:
         key: PartitionKey,
         definition: TopicDefinition | None,
         wrong_logs: Collection[str] = (),
+        scanned: dict[SegmentRef, Segment] | None = None,
     ) -> None:
         self.evidence = evidence
         self.plan = plan
@@ -105,18 +112,15 @@ class Log:
         self.hwm = self._read_high_watermark()
         scans = (*startup_log.segments, *startup_log.deleted) if startup_log else ()
         startup_scans = {replace(scan.segment, marked_tail=None): scan for scan in scans}
-        self.own_segments = [
-            Segment(
-                evidence,
-                item.ref,
-                number,
-                self.hwm,
-                older_release=self.is_older_release,
-                startup_scan=startup_scans.get(item.ref),
-                is_wrong=item.ref.path in wrong_logs,
+        self.own_segments: list[Segment] = []
+        scanned = {} if scanned is None else scanned
+        for ref in (item.ref for item in self.files.segments):
+            segment = scanned.get(ref) or self._read_segment(
+                ref, startup_scans.get(ref), is_wrong=ref.path in wrong_logs
             )
-            for number, item in enumerate(self.files.segments)
-        ]
+            self.own_segments.append(segment)
+            if len(segment.extents) * _MIN_BYTES_TO_KEEP <= ref.size:
+                scanned[ref] = segment
         #: The directory's own segments, followed by those of backups and of the journal.
         self.segments: list[FrameSource] = list(self.own_segments)
         # Live segments come first, so that the stable sort prefers their records.
@@ -430,6 +434,21 @@ class Log:
         self.doubtful_extents = doubtful[~is_replaced]
 
     # -- the directory's own files ---------------------------------------------------------
+
+    def _read_segment(
+        self, ref: SegmentRef, scan: SegmentScan | None, *, is_wrong: bool
+    ) -> Segment:
+        known = derive_extents(self.evidence, self.plan, scan) if scan and not is_wrong else None
+        return Segment(
+            self.evidence,
+            ref,
+            len(self.own_segments),
+            self.hwm,
+            older_release=self.is_older_release,
+            startup_scan=scan,
+            is_wrong=is_wrong,
+            known_extents=known,
+        )
 
     def _is_exempt(self) -> bool:
         """Is it certain, even without a start record, that retention has removed no segment?"""

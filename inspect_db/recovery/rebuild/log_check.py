@@ -54,8 +54,7 @@ def _compare_segment(scan: SegmentScan, segment: SegmentPlan, *, checksums: bool
             return "has other offsets than planned"
     if scan.segment.gaps_allowed != segment.needs_marker:
         return "has a wrong compaction marker, or lacks one"
-    # A checksum file has no place for an offset that is 32 bits away from the base.
-    has_slot = extents["checked"] & (extents["offset"] - segment.base < 0xFFFFFFFF)
+    has_slot = extents["checked"] & ~extents["is_loss_record"]
     if checksums and scan.checked_records < extents["record_count"][has_slot].sum():
         return "has lost checksums"
     return None

@@ -19,7 +19,7 @@ from itertools import pairwise
 import numpy as np
 
 from cursus.formats.record import Record
-from cursus.formats.segment.loss_record import Loss, create_records
+from cursus.formats.segment.loss_record import PRODUCER, Loss, create_records
 from inspect_db.salvage.reading.extents import Extents, get_last_offsets
 from inspect_db.salvage.reading.frames import FrameSource, Segment, split_into_records
 from inspect_db.salvage.reading.journal_segment import JournalSegment
@@ -94,6 +94,7 @@ def add_new_records(
         return extents
     source = JournalSegment(log.key, records)
     source.extents["segment"] = len(sources)
+    source.extents["is_loss_record"] = [it.producer_id == PRODUCER for it in records]
     sources.append(source)
     extents = np.concatenate([extents, source.extents])
     return extents[np.argsort(extents["offset"])]

@@ -3,8 +3,7 @@
 import json
 import os
 import shutil
-from dataclasses import replace
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 from support import four_segments
@@ -15,7 +14,7 @@ from support.timed_stores import START, TimedStore
 from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.evidence.directory import LogDirectory
-from cursus.evidence.repair.plan import plan_repair
+from cursus.evidence.repair.plan import find_originals
 from cursus.formats.metadata import log_start
 from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
@@ -24,6 +23,7 @@ from cursus.replay.losses import select_faults
 from inspect_db.failure import Failure
 from inspect_db.recovery.rebuild import segment_writer
 from inspect_db.recovery.rebuild.store import plan_rebuild
+from inspect_db.salvage.reading.frames import Segment
 from inspect_db.salvage.run import open_salvage
 
 JUMP = 20_000_000
@@ -82,7 +82,7 @@ class Site(TimedStore):
             rebuild = plan_rebuild(opened.directory, saved, None, {})
             rebuild.write(new)
         rebuild.verify(plan := plan_of(new))
-        assert (plan.verdict, select_faults(plan.findings)) == ("clean", [])
+        assert (plan.verdict, select_faults(plan.findings)) == ("starts_clean", [])
         require_upstream_rules(new)
         shutil.rmtree(self.log_dir)
         new.rename(self.log_dir)
@@ -163,25 +163,25 @@ def test_records_keep_their_frames_times_and_age_and_a_second_rebuild_changes_no
     assert site.list_served() == without(30, 12, 13, 16)
 
 
-def test_many_blocks_get_the_index_of_a_broker_and_no_intact_record_is_decoded(site, monkeypatch):
-    site.fill([20_000, 5])
-    index = site.file(0, "index").read_bytes().rstrip(b"\0")
-    site.overwrite(0, 19_998)
-    monkeypatch.setattr(segment_writer, "_BLOCK_BYTES", 1)
-    with open_salvage(str(site.log_dir)) as opened:
-        saved = opened.directory.save_left_out(None)
-        log = opened.directory.read_log(("t", 0))
-        monkeypatch.setattr(opened.directory, "read_log", select_log(opened.directory, log))
-        log.own_segments[0].read_frames = None
-        (new := site.folder / "new").mkdir()
-        plan_rebuild(opened.directory, saved, None, {}).write(new)
-    assert site.file(0, "index", new).read_bytes()[: len(index) - 16] == index[:-16]
-    assert plan_of(new).partitions["t", 0].log.segments[0].checked_records == 20_000
-
-
-def select_log(directory, log):
-    read_log = directory.read_log
-    return lambda key: log if key == log.key else read_log(key)
+def test_long_ranges_keep_their_slots_and_right_index_entries_undecoded(site, monkeypatch):
+    site.fill([14_000, 7000], lambda n: Record(payload=b"%099d" % n, key=b"k" * (n % 9)))
+    slots, index = site.file(0, "crc").read_bytes(), site.file(0, "index").read_bytes()
+    site.overwrite(0, 7000, 7001)
+    wrong = 16 * 500 + 15  # the position of an entry after the damage
+    site.file(0, "index").write_bytes(
+        index[:wrong] + bytes([index[wrong] ^ 1]) + index[wrong + 1 :]
+    )
+    monkeypatch.setattr(segment_writer, "_BLOCK_BYTES", 1 << 20)
+    monkeypatch.setattr(Segment, "read_frames", None)
+    scanned, scan = [], Segment._scan
+    monkeypatch.setattr(Segment, "_scan", lambda it, at: scanned.append(it.ref) or scan(it, at))
+    assert site.rebuild().losses == ((7000, 7001, "damaged"),)
+    assert [it.base for it in scanned if it.topic == "t"] == [0], "and only once"
+    new = site.file(0, "crc").read_bytes()
+    assert (new[: 12 * 7000], new[12 * 7002 :]) == (slots[: 12 * 7000], slots[12 * 7002 :])
+    assert site.read_seconds(0, range(6999, 7003)) == [0, 0, None, 0]
+    assert site.file(0, "index").stat().st_size > 0.99 * len(index.rstrip(b"\0"))
+    assert site.list_served() == without(21_000, 7000, 7001)
 
 
 def test_a_record_without_a_checksum_gains_one_only_from_a_backup(site):
@@ -198,16 +198,19 @@ def test_a_record_without_a_checksum_gains_one_only_from_a_backup(site):
     assert site.read_seconds(0, range(10)) == [*range(10)]
 
 
-def test_a_backup_supplies_frames_and_times_and_can_repair_the_rewritten_segment(site):
+def test_a_backup_supplies_frames_and_times_and_can_repair_a_rewritten_segment(site):
     backup = site.fill().back_up()
-    shutil.copytree(site.log_dir, site.folder / "whole")
+    site.overwrite(20, 22)
+    site.rebuild()
+    site.remember().overwrite(20, 25)
+    plan = plan_of(site.log_dir)
+    with LogDirectory.at(str(site.log_dir)) as evidence, LogDirectory.at(str(backup)) as copy:
+        scanned = {key: it.log for key, it in plan.partitions.items()}, plan.findings
+        assert [it.ranges[0].first for it in find_originals(evidence, scanned, [copy]).logs] == [25]
     site.remove(0)
-    site.overwrite(10, 12, 13)
     assert site.rebuild(backup).losses == ()
-    for base in (0, 10):
-        for suffix in ("log", "crc"):
-            whole = site.file(base, suffix, site.folder / "whole")
-            assert site.file(base, suffix).read_bytes() == whole.read_bytes()
+    for base, suffix in product((0, 20), ("log", "crc")):
+        assert site.file(base, suffix).read_bytes() == site.file(base, suffix, backup).read_bytes()
 
 
 def test_long_ranges_get_four_records_and_short_ones_are_split_at_segments(site):
@@ -222,7 +225,10 @@ def test_long_ranges_get_four_records_and_short_ones_are_split_at_segments(site)
     assert site.list_bases() == [0, 10, 11, 3009, 3010, 3020, 3030, 3100, 3101, 4200, 4201, 4230]
     names = [it.transaction for it in read_records(site.log_dir) if it.marker]
     assert len(names) == 12
-    assert names[5:7] == [b"lost offsets 3018 to 3019: damaged", b"lost offsets 3020 to 3021: damaged"]
+    assert names[5:7] == [
+        b"lost offsets 3018 to 3019: damaged",
+        b"lost offsets 3020 to 3021: damaged",
+    ]
     assert site.rebuild().losses == ()
     assert len(site.list_served()) == plan.records == 4240 - 3000 - 4 - 1101
 
@@ -289,7 +295,10 @@ def test_expired_records_stay_away_and_a_lost_start_is_accepted(site):
     plan = site.rebuild()
     assert (plan.start, plan.records, plan.losses) == (20, 20, ((10, 19, "missing"),))
     record = log_start.decode((site.log_dir / "t/partition_0.start").read_bytes())
-    assert [(it.end, it.cause) for it in record.removals] == [(10, "retention"), (20, "accepted_loss")]
+    assert [(it.end, it.cause) for it in record.removals] == [
+        (10, "retention"),
+        (20, "accepted_loss"),
+    ]
     assert site.list_served() == [*range(20, 40)]
 
 

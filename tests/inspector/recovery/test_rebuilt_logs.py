@@ -6,14 +6,16 @@ import shutil
 from itertools import pairwise, product
 
 import pytest
-from support import four_segments
+from support import four_segments, timed_stores
 from support.reference_parser import Directory
 from support.store_help import plan_of
 from support.timed_stores import START, TimedStore
 
 from cursus import layout
 from cursus.backup.staging import back_up
+from cursus.broker.settings import Settings
 from cursus.evidence.directory import LogDirectory
+from cursus.evidence.repair.lost_records import ScannedLogs
 from cursus.evidence.repair.plan import find_originals
 from cursus.formats.metadata import log_start
 from cursus.formats.metadata.journal import Message, StagedRecord
@@ -41,6 +43,7 @@ class Site(TimedStore):
         """Write segments of these sizes."""
         with self.running() as storage:
             storage.create_topic("t", {"partitions": 1, **topic})
+            self.write(0, topic="other")
             log = storage.partition("t", 0)
             for size in sizes:
                 log.roll()
@@ -164,24 +167,27 @@ def test_records_keep_their_frames_times_and_age_and_a_second_rebuild_changes_no
 
 
 def test_long_ranges_keep_their_slots_and_right_index_entries_undecoded(site, monkeypatch):
-    site.fill([14_000, 7000], lambda n: Record(payload=b"%099d" % n, key=b"k" * (n % 9)))
+    monkeypatch.setattr(timed_stores, "SETTINGS", Settings())  # with room in the index
+    site.fill([2400, 1200], lambda n: Record(payload=b"%0999d" % n, key=b"k" * (n % 9)))
     slots, index = site.file(0, "crc").read_bytes(), site.file(0, "index").read_bytes()
-    site.overwrite(0, 7000, 7001)
+    site.overwrite(0, 1200, 1201)
     wrong = 16 * 500 + 15  # the position of an entry after the damage
     site.file(0, "index").write_bytes(
         index[:wrong] + bytes([index[wrong] ^ 1]) + index[wrong + 1 :]
     )
     monkeypatch.setattr(segment_writer, "_BLOCK_BYTES", 1 << 20)
-    monkeypatch.setattr(Segment, "read_frames", None)
+    decoded, decode = [], Segment._decode
+    monkeypatch.setattr(Segment, "_decode", lambda *it: decoded.append(1) or decode(*it))
     scanned, scan = [], Segment._scan
     monkeypatch.setattr(Segment, "_scan", lambda it, at: scanned.append(it.ref) or scan(it, at))
-    assert site.rebuild().losses == ((7000, 7001, "damaged"),)
+    assert site.rebuild().losses == ((1200, 1201, "damaged"),)
     assert [it.base for it in scanned if it.topic == "t"] == [0], "and only once"
+    assert len(decoded) < 200
     new = site.file(0, "crc").read_bytes()
-    assert (new[: 12 * 7000], new[12 * 7002 :]) == (slots[: 12 * 7000], slots[12 * 7002 :])
-    assert site.read_seconds(0, range(6999, 7003)) == [0, 0, None, 0]
+    assert (new[: 12 * 1200], new[12 * 1202 :]) == (slots[: 12 * 1200], slots[12 * 1202 :])
+    assert site.read_seconds(0, range(1199, 1203)) == [0, 0, None, 0]
     assert site.file(0, "index").stat().st_size > 0.99 * len(index.rstrip(b"\0"))
-    assert site.list_served() == without(21_000, 7000, 7001)
+    assert site.list_served() == without(3600, 1200, 1201)
 
 
 def test_a_record_without_a_checksum_gains_one_only_from_a_backup(site):
@@ -200,13 +206,14 @@ def test_a_record_without_a_checksum_gains_one_only_from_a_backup(site):
 
 def test_a_backup_supplies_frames_and_times_and_can_repair_a_rewritten_segment(site):
     backup = site.fill().back_up()
-    site.overwrite(20, 22)
+    site.overwrite(20, 25)
     site.rebuild()
-    site.remember().overwrite(20, 25)
+    site.remember().overwrite(20, 22)
     plan = plan_of(site.log_dir)
     with LogDirectory.at(str(site.log_dir)) as evidence, LogDirectory.at(str(backup)) as copy:
-        scanned = {key: it.log for key, it in plan.partitions.items()}, plan.findings
-        assert [it.ranges[0].first for it in find_originals(evidence, scanned, [copy]).logs] == [25]
+        scanned = ScannedLogs.of(plan)
+        assert [it.ranges[0].first for it in find_originals(evidence, scanned, [copy]).logs] == [22]
+    site.overwrite(20, 27)  # the loss record has moved this one, so it needs a rebuild
     site.remove(0)
     assert site.rebuild(backup).losses == ()
     for base, suffix in product((0, 20), ("log", "crc")):
@@ -242,7 +249,7 @@ def set_checkpoint(site, offset):
 
 
 def forget_clean_stop(site):
-    (site.log_dir / "__consumer_offsets/partition_0.hwm").unlink()
+    (site.log_dir / "other/partition_0.hwm").write_text("0\n")
 
 
 @pytest.mark.parametrize(

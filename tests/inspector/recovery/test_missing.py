@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cursus.formats.recovery.salvage_report import Difference, Gap, Report, Salvaged
-from inspect_db.recovery.missing import list_missing
+from inspect_db.recovery.missing import list_missing_after_translation
 
 WHOLE = Salvaged("t", 0, "t-0.jsonl", 1, 0, None, 0, gaps=(), unread_bytes=0)
 DIFFERENCE = Difference("t", 0, 0, "t/a.log", 0, "backup", replaced=False, reason="a tie")
@@ -40,5 +40,5 @@ def test_each_sign_of_a_loss_has_an_entry(fields, kinds):
         partitions=(replace(WHOLE, **fields),),
         manifest_notes=("no manifest",),
     )
-    missing = list_missing(report, SimpleNamespace(left_out=()), (), ())
+    missing = list_missing_after_translation(report, SimpleNamespace(left_out=()), (), ())
     assert ([item.kind for item in missing], bool(report.losses)) == (kinds, bool(kinds))

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from cursus.server import child_launcher
@@ -39,6 +40,7 @@ def errors_of_recovery(tmp_path, capsys):
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         runtime.storage.create_topic("orders", {"partitions": 1})
         runtime.storage.publish("orders", 0, [Record(payload=b"x")])
+    (tmp_path / "logs" / layout.MANIFEST).unlink()  # only a translation has a broker
 
     def recover():
         assert run(["recover", str(tmp_path / "logs"), "-o", str(tmp_path / "new")]) == 1

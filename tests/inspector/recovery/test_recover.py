@@ -1,10 +1,9 @@
-"""``inspect-db recover`` with its real broker. The expected values are what the tests wrote."""
+"""``inspect-db recover`` on both paths. The expected values are what the tests wrote."""
 
 import asyncio
 import errno
 import json
 import os
-import shlex
 import shutil
 import signal
 import socket
@@ -15,6 +14,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from urllib.error import HTTPError
@@ -31,6 +31,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.client import CursusError, sync
 from cursus.formats.record import Record
 from cursus.host import mounts
+from cursus.host.room import DiskSpace
 from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
@@ -87,6 +88,15 @@ def recover(source, out, capsys):
     return call
 
 
+@pytest.fixture
+def settings(source, tmp_path, capsys):
+    """Lose the manifest, so that offsets change. Return the option that has its settings."""
+    assert run(["bootstrap-plan", str(source), "--expect", str(tmp_path / "settings.json")]) == 0
+    capsys.readouterr()
+    (source / layout.MANIFEST).unlink()
+    return "--expect", tmp_path / "settings.json"
+
+
 def destroy(log_dir, first, last):
     """Zero whole records of ``orders``, which all have one size."""
     path = log_dir / "orders" / layout.segment_log(0, 0)
@@ -111,9 +121,10 @@ def read(client, topic):
         return [(record.key, record.value) for record in consumer]
 
 
-def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
-    recover, source, out, tmp_path, monkeypatch
+def test_a_directory_is_translated_whatever_the_environment_says(
+    recover, source, settings, out, tmp_path, monkeypatch
 ):
+    recover = partial(recover, *settings)
     destroy(source, 10, 12)
     before = entries(source)
     trap = tmp_path / "trap"
@@ -146,6 +157,7 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
 
     assert (status, errors) == (3, "")
     assert said.startswith(
+        "OFFSETS CHANGE, because the manifest is lost, and no copy has it.\n"
         f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new\n"
         "Recovered 41 application records, 1 snapshot, 4 topics and 4 groups.\n"
         "The records at 3 offsets could not be recovered. Later records now have lower offsets.\n"
@@ -154,15 +166,14 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     missing = json.loads((out / "new-report.json").read_bytes())["missing"]
     assert missing[0]["details"] == ["orders partition 0, old offsets 10 to 12"]
     assert "Producer sequence numbers and transaction epochs restart" in said
-    assert "5. Restore the consumer offsets before you start any consumer.\n" in said
+    assert ('Committed the offsets of "mail".' in said, "offset reset" in said) == (True, False)
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
-    assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
-    assert "--token-file" in said
     assert (out / "new-report.txt").read_text() == said
     assert (sorted(os.listdir(out)), trap.exists(), entries(source)) == (MADE, False, before)
     assert not any(stat.S_IMODE((out / name).stat().st_mode) & 0o077 for name in MADE)
     saved = json.loads((out / "new-salvage" / "positions.json").read_bytes())["positions"]
-    assert [(it["group"], it["offset"], it["old_offset"]) for it in saved] == [("mail", 27, 30)]
+    assert [(it["group"], it["committed"], it["old_offset"]) for it in saved] == [("mail", 27, 30)]
+    assert not any(b"bootstrap-check" in it.read_bytes() for it in out.glob("new/*/*.log"))
 
     subprocess.run(
         ["sha256sum", "-c", "--quiet", layout.CHECKSUM_LIST], cwd=out / "new", check=True
@@ -174,7 +185,7 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
         assert read(client, "orders") == ORDERS[:10] + ORDERS[13:]
         assert {*client.topics()} == {layout.INTERNAL_TOPIC, "orders", "carts"}
         assert sorted(client.groups()) == ["auditor", "default-group", "mail", "watch"]
-        assert client.committed("mail", "orders", 0) == 0
+        assert client.committed("mail", "orders", 0) == 27
         audit, sealed = (client.describe(name).definition.policy for name in ("audit", "sealed"))
         assert (audit.auth_policy, audit.read_acl, audit.write_acl) == ("acl", ("eve",), ("ann",))
         assert (sealed.auth_policy, sealed.read_acl, sealed.write_acl) == ("deny_read", (), ())
@@ -184,8 +195,11 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     assert recover("--config", config, "--allow-missing") == (0, said, "")
     report = json.loads(recover("--config", config, "--json")[1])
     assert report == json.loads((out / "new-report.json").read_bytes())
-    assert (report["version"], report["complete"]) == (1, False)
-    assert [(it["kind"], it["count"]) for it in report["missing"]] == [("lost", 3)]
+    assert (report["version"], report["complete"], report["keeps_offsets"]) == (1, False, False)
+    assert [(it["kind"], it["count"]) for it in report["missing"]] == [
+        ("lost", 3),
+        ("possibly_lost", None),
+    ]
     assert [it["partitions"] for it in report["topics"]] == [[1], [2], [37, 0], [1]]
     assert "the source or the options have changed" in recover()[2]
     assert entries(out) == made
@@ -205,56 +219,51 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
         assert "For example:\n   cursus replace --log-dir BROKERS_LOG_DIR --with" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
-    assert [step["command"] for step in steps] == [None] * 7
+    assert [step["command"] for step in steps] == [None] * 3
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS
 
 
 @pytest.mark.slow
-def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, out, capsys):
+def test_topics_without_settings_are_closed_and_keep_their_groups(recover, source, out):
     (source / layout.MANIFEST).write_text("{")
     status, said, _ = recover()
-    warning, _, command = said.splitlines()[:3]
-    assert status == 3
-    assert warning.startswith('OPEN TO EVERYONE: "audit", "carts", "orders", "sealed"')
-    file = out / "new-salvage" / "expected.json"
-    draft = json.loads(file.read_bytes())
-    next(item for item in draft["topics"] if item["topic"] == "audit").update(DOOR)
-    file.write_text(json.dumps(draft))
-
-    assert run([*shlex.split(command)[1:], "--json"]) == 0
-    report = json.loads(capsys.readouterr().out)
-    assert report["open_topics"] == []
-    left_open = [(name, "open_by_expectations") for name in ("carts", "orders", "sealed")]
-    assert [(it["topic"], it["kind"]) for it in report["access"]] == left_open
-    with client_of(Path(report["new_dir"])) as client:
-        assert client.describe("audit").definition.policy.read_acl == ("eve",)
+    first, second = said.splitlines()[:2]
+    assert (status, first.startswith("OFFSETS CHANGE")) == (3, True)
+    assert second.startswith('CLOSED: the settings of "audit", "carts", "orders", "sealed" are')
+    with client_of(out / "new") as client:
         assert client.describe("carts").definition.event_sourcing
-        assert read(client, "orders") == ORDERS
+        client.alter_topic("orders", auth_policy="open")
+        assert (read(client, "orders"), client.committed("mail", "orders", 0)) == (ORDERS, 30)
 
 
 @pytest.mark.slow
-def test_an_outdated_file_of_expectations_is_named_first(recover, source, out, tmp_path, capsys):
+def test_a_replay_leaves_the_offsets_to_a_step_that_names_its_logins(
+    recover, source, out, tmp_path, request
+):
     with BlockingRuntime.start(str(source)) as runtime:
         runtime.storage.alter_topic("orders", DOOR)
+    settings = request.getfixturevalue("settings")
+    (config := tmp_path / "broker.yaml").write_text("host: 127.0.0.1\nbroker_port: 7001\n")
+    said = recover(*settings, "--config", config, "--no-commit-offsets")[1]
+    assert "5. Restore the consumer offsets before you start any consumer.\n" in said
+    assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
+    assert 'These topics need a login: "orders" (as "eve").' in said
+    with client_of(out / "new") as client:
+        client.alter_topic("orders", auth_policy="open")
+        assert client.committed("mail", "orders", 0) == 0
+    assert "the options have changed" in recover(*settings, "--config", config)[2]
+
+
+@pytest.mark.slow
+def test_an_outdated_file_of_expectations_is_named_first(recover, out, tmp_path):
     file = tmp_path / "outdated.json"
     file.write_text(json.dumps({"topics": [{"topic": "audit", "partitions": 1}]}))
     status, said, _ = recover("--expect", file)
     assert status == 0
     assert said.startswith('ACCESS WIDENS: "audit" will admit clients that the old storage denies.')
-    assert 'These topics need a login: "orders" (as "eve").' in said
     report = json.loads((out / "new-report.json").read_bytes())
     assert [(it["topic"], it["kind"]) for it in report["access"]] == [("audit", "wider_access")]
-    assert report["logins"] == {"orders": ["eve"]}
-
-
-@pytest.mark.full_size
-def test_a_lost_manifest_that_a_copy_replaces_is_no_sign_of_lost_records(recover, source, original):
-    (source / layout.MANIFEST).unlink()
-    status, said, _ = recover("--fill-from", original, "--json")
-    report = json.loads(said)
-    assert (status, report["missing"], report["access"]) == (0, [], [])
-    assert not report["complete"]
 
 
 @pytest.mark.full_size
@@ -279,25 +288,11 @@ def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, 
 
 
 @pytest.mark.full_size
-def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
-    shutil.rmtree(source / layout.INTERNAL_TOPIC)
-    said = recover("--fill-from", original)[1]
-    assert said.startswith("RECOVERED, BUT CHECK THE CONSUMER OFFSETS")
-    assert 'No lost records detected.\n1 group may reprocess records ("mail")' in said
-    assert "lower than what was committed.\n   If you have since deleted a group" in said
-    assert "are stopped. Continue with step 3.\n3. Install the recovered" in said
-    steps = json.loads((out / "new-report.json").read_bytes())["steps"]
-    (words,) = (shlex.split(step["command"]) for step in steps if step["owner"])
-    saved = json.loads(Path(words[words.index("--from") + 1]).read_bytes())["positions"]
-    assert [(it["group"], it["offset"]) for it in saved] == [("mail", 30)]
-
-
-@pytest.mark.full_size
-def test_events_after_a_lost_one_are_counted_as_missing(recover, source):
+def test_events_after_a_lost_one_are_counted_as_missing(recover, source, settings):
     log = source / "carts" / layout.segment_log(0, 0)
     data = log.read_bytes()
     log.write_bytes(bytes(len(data) // 2) + data[len(data) // 2 :])
-    status, said, _ = recover()
+    status, said, _ = recover(*settings)
     assert (status, "Recovered 42 application records, 4 topics" in said) == (3, True)
     assert "Left out 1 record and 1 snapshot, which the salvage keeps" in said
 
@@ -339,9 +334,9 @@ def test_what_must_not_replace_a_directory_gets_no_such_step(recover, source, ou
 
 
 @pytest.mark.full_size
-def test_the_limits_of_the_configuration_apply(recover, out, tmp_path):
+def test_the_limits_of_the_configuration_apply(recover, settings, out, tmp_path):
     (tmp_path / "broker.yaml").write_text("max_topics: 2\n")
-    status, _, errors = recover("--config", tmp_path / "broker.yaml")
+    status, _, errors = recover(*settings, "--config", tmp_path / "broker.yaml")
     assert (status, "--config" in errors, os.listdir(out)) == (1, True, [])
 
 
@@ -360,10 +355,17 @@ def test_nothing_is_overwritten(name, kind, recover, out):
     assert (status, f"{out / name} exists" in errors, entries(out)) == (1, True, before)
 
 
-def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, out, tmp_path):
+def test_each_path_needs_its_own_free_space(recover, source, out, monkeypatch):
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(free=1 << 20, total=1 << 40))
+    assert "but the recovery needs about 1.2 MiB. Free some space" in recover()[2]
+    (source / layout.MANIFEST).unlink()
+    assert "but the recovery needs about 3.1 MiB, and it runs a broker there" in recover()[2]
+    assert os.listdir(out) == []
+
+
+def test_nothing_is_written_in_the_evidence(recover, source, out, tmp_path):
     before = entries(source)
     (tmp_path / "link").symlink_to(source)
-    (tmp_path / "full.yaml").write_text(f"storage_min_free_bytes: {1 << 60}\n")
     for (status, _, errors), text in (
         (recover(to=source / "new"), "nothing may be written"),
         (recover(to=tmp_path / "link" / "new"), "nothing may be written"),
@@ -372,7 +374,6 @@ def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, o
         (recover(of=out / "new-unfinished" / "log"), "is inside"),
         (recover(to=out / "absent" / "new"), "cannot write in"),
         (recover("--expect", source / layout.MANIFEST), "not a file of expectations"),
-        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 3.1 MiB"),
     ):
         assert (status, text in errors) == (1, True), errors
     assert (entries(source), os.listdir(out)) == (before, [])
@@ -390,7 +391,7 @@ def test_the_remains_of_an_interrupted_replace_are_refused(name, recover, source
 
 @pytest.mark.slow
 def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
-    recover, out, monkeypatch
+    recover, settings, out, monkeypatch
 ):
     seen = {}
 
@@ -411,7 +412,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
         await client.topics()
 
     monkeypatch.setattr(restore_step, "_check", check)
-    status, _, errors = recover()
+    status, _, errors = recover(*settings)
     assert (status, "the private broker has ended" in errors, os.listdir(out)) == (1, True, [])
     assert seen["token"] not in " ".join(seen["words"])
 
@@ -438,12 +439,13 @@ del sys.argv[1:5]
 program.main()
 """
 SENDING = ("cursus.restore.records", "send", 2)
+COPYING = ("inspect_db.recovery.rebuild.logs:LogPlan", "write", 2)
 MOMENTS = [
     ("inspect_db.salvage.run", "finish", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_sendall", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_recv", 2),
     ("inspect_db.recovery.private_broker:PrivateBroker", "stop", 1),
-    ("inspect_db.recovery.finalise", "verify_and_count", 1),
+    ("inspect_db.recovery.finalise", "verify", 1),
     ("inspect_db.recovery.work_dir:StagingDirectory", "publish_outputs", 1),
     ("inspect_db.recovery.work_dir:StagingDirectory", "clear", 2),
 ]
@@ -461,14 +463,18 @@ def is_running(process):
     ("moment", "how"),
     [
         (SENDING, signal.SIGKILL),
+        (COPYING, signal.SIGKILL),
         *(pytest.param(it, signal.SIGKILL, marks=pytest.mark.full_size) for it in MOMENTS),
         pytest.param(SENDING, signal.SIGTERM, marks=pytest.mark.full_size),
         pytest.param(SENDING, signal.SIGINT, marks=pytest.mark.full_size),
     ],
     ids=str,
 )
-def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recover, source, out):
-    words = map(str, [*moment, int(how), "recover", source, "-o", out / "new"])
+def test_an_interrupted_run_leaves_no_broker_and_is_repeated(
+    moment, how, recover, source, out, request
+):
+    options = () if moment == COPYING else request.getfixturevalue("settings")
+    words = map(str, [*moment, int(how), "recover", source, "-o", out / "new", *options])
     ended = subprocess.run(
         [sys.executable, "-c", KILLER, *words], capture_output=True, text=True, check=False
     )
@@ -482,8 +488,7 @@ def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recove
         assert time.monotonic() < until, "the broker has outlived the command"
         time.sleep(0.05)
 
-    status, said, _ = recover()
-    assert (status, said.partition(":")[0]) == (0, "RECOVERED COMPLETELY")
+    assert recover(*options, "--allow-missing")[0] == 0
     assert sorted(os.listdir(out)) == MADE
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS

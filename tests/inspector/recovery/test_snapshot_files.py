@@ -1,4 +1,4 @@
-"""``recover`` compares the snapshots of the new directory in their files."""
+"""A translation compares the snapshots of the new directory in their files."""
 
 import os
 from pathlib import Path
@@ -36,6 +36,7 @@ def test_a_wrong_snapshot_fails_the_recovery(stored, tmp_path, monkeypatch, caps
             runtime.storage.append_event("carts", 0, event)
     (tmp_path / "logs" / FILE).parent.mkdir(exist_ok=True)
     (tmp_path / "logs" / FILE).write_bytes(FIRST + SECOND)
+    (tmp_path / "logs" / layout.MANIFEST).unlink()
 
     def change_and_seal(log_dir, seal=finalise.seal):
         assert Path(log_dir, FILE).read_bytes() == FIRST + SECOND

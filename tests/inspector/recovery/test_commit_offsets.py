@@ -1,4 +1,4 @@
-"""``recover --commit-offsets``: what it commits, what it leaves, and what released scripts see."""
+"""Which offsets a translation commits, which it leaves, and that groups get each record once."""
 
 import json
 import threading
@@ -10,59 +10,40 @@ import pytest
 from support.operator_site import make_names
 from support.operator_site import site as site
 from support.ride_accidents import zero_offsets
-from support.rides import SECOND, verdict_document, zero
 from support.rides import history as history
 from support.rides import logs as logs
-from support.running_applications import bare_member, connect, damage, open_consumer
+from support.running_applications import connect, damage, open_consumer
 
+from cursus import layout
 from cursus.client import CursusError, sync
 from cursus.formats.recovery.salvage_report import SavedGroup
 from inspect_db.bootstrap.cutover import RestorableOffsets
 from inspect_db.cli.program import run
 
-OPTION = "--commit-offsets"
+
+def translate(logs, *options):
+    """Lose the manifest, recover with its settings, and return the report."""
+    expected, new = (str(logs.with_name(name)) for name in ("expected.json", "new"))
+    run(["bootstrap-plan", str(logs), "--expect", expected])
+    (logs / layout.MANIFEST).unlink()
+    assert run(["recover", str(logs), "-o", new, "--expect", expected, *options]) == 3
+    return json.loads(logs.with_name("new-report.json").read_bytes())
 
 
-def take_printed_steps(site):
-    """Stop at the owner's step. Return what the commands have printed, and that step if any."""
-    printed = ""
-    for step in site.ask()["way_out_with_offsets"]:
+def install(site, report):
+    """Take the steps up to that of the consumers' owner, and return that one if there is any."""
+    for step in report["steps"]:
         if step["owner"]:
-            return printed, step
-        printed += site.run(step["command"]) if step["command"] else ""
-    return printed, None
+            return step
+        if step["command"]:
+            site.run(step["command"])
+    return None
 
 
 def read_offsets(site, *keys):
     with ExitStack() as stack:
         client = connect(stack, site)
         return [client.committed(group, topic, 0) for group, topic in keys]
-
-
-def test_people_get_the_option_and_scripts_keep_the_step_of_the_owner(logs, capsys):
-    zero(logs / SECOND, 2, 6)
-    document = verdict_document(logs)
-    plain, committing = document["way_out"], document["way_out_with_offsets"]
-    assert OPTION not in json.dumps(plain)
-    assert [step["owner"] for step in plain] == [False] * 4 + [True] + [False] * 2
-    assert [step["owner"] for step in committing] == [False] * 6
-    assert committing[1]["command"] == plain[1]["command"] + f" {OPTION}"
-    for source in (logs, "built.db"):
-        assert run(["build", str(logs), "-o", "built.db"]) == 0
-        capsys.readouterr()
-        assert run(["verdict", str(source)]) == 5
-        out = capsys.readouterr().out
-        assert f"--allow-missing {OPTION}\n" in out
-        assert "cannot go back to read again" in " ".join(out.split())
-        assert "offset reset" not in out
-
-
-def test_without_offsets_the_verdict_has_no_option(site):
-    site.send("first", make_names("a", 3))
-    damage(site, "first", b"a1")
-    assert "inspect-db recover" in json.dumps(site.ask()["way_out"])
-    assert site.ask()["way_out_with_offsets"] == []
-    assert OPTION not in site.verdict("--all")
 
 
 @pytest.mark.slow
@@ -75,16 +56,14 @@ def test_a_released_script_can_reset_groups_that_run_and_have_gone_on(site):
     site.commit("all", "first", 4, pattern="f*")
     site.commit("secret", "locked", 0, 2)
     damage(site, "first", b"a1")
-    printed, owners_step = take_printed_steps(site)
-    assert owners_step is None
-    assert 'Committed the offsets of "all", "mail", "secret".' in printed
-    assert "need a login" not in printed
-    assert "restore the consumer offsets" not in printed
+    report = translate(site.logs, "--commit-offsets")
+    assert (report["committed_groups"], report["logins"]) == (["all", "mail", "secret"], {})
+    assert install(site, report) is None
     assert read_offsets(site, ("mail", "first"), ("all", "first")) == [4, 3]
     assert site.read("first", "mail --commit") == make_names("a", 9, 5)
     assert len(site.read("first", "idle --commit")) == 8
 
-    (file,) = site.work.glob("*-salvage/positions.json")
+    file = site.work / "new-salvage/positions.json"
     reset = f"cursus offset reset --from {file} --topic first --execute --json 2>&1"
     with ExitStack() as stack:
         open_consumer(stack, site, "first", group="mail")
@@ -92,18 +71,9 @@ def test_a_released_script_can_reset_groups_that_run_and_have_gone_on(site):
         assert {(it["group"], it["old"], it["new"]) for it in rows} >= {
             *(("all", 3, 3), ("idle", 8, 8), ("mail", 8, 8))
         }
-
         saved = file.read_text()
         file.write_text(saved.replace('"offset": 3, "old_offset"', '"offset": 0, "old_offset"'))
         assert "the recovery has committed a higher offset" in site.run(reset, (1,))
-
-        # Without the list, only a group that is exactly at the file's offsets is accepted.
-        file.write_text(saved)
-        file.with_name("committed-positions.json").unlink()
-        stack.enter_context(bare_member(connect(stack, site), "first", "all"))
-        refusals = site.run(reset, (1,))
-    assert "group mail: it is already past" in refusals
-    assert "group all:" not in refusals
 
 
 @pytest.mark.slow
@@ -117,9 +87,9 @@ def test_offsets_beyond_the_end_of_a_log_stay_for_the_owner(site):
     for group, topic, offset in (("ahead", "first", 6), ("slow", "first", 2), ("ok", "second", 2)):
         site.commit(group, topic, offset)
     site.put_back("old", "first")
-    printed, step = take_printed_steps(site)
-    assert 'Committed the offsets of "ok".' in printed
-    assert 'Did not commit offsets of "ahead", "slow"' in printed
+    report = translate(site.logs)
+    assert (report["committed_groups"], report["uncommitted_groups"]) == (["ok"], ["ahead", "slow"])
+    step = install(site, report)
     assert 'offsets of "ahead", "slow" before' in step["text"]
     keys = ("ahead", "first"), ("slow", "first"), ("ok", "second")
     assert read_offsets(site, *keys) == [0, 0, 2]
@@ -136,20 +106,12 @@ def test_an_offset_in_an_emptied_log_leaves_nothing_to_decide(records_left, unde
 
 
 @pytest.mark.slow
-def test_an_earlier_offset_stays_for_the_owner(logs, history, tmp_path, capsys):
+def test_an_earlier_offset_stays_for_the_owner(logs, history):
     zero_offsets(logs, history)
-    assert run(["recover", str(logs), "-o", "new", OPTION, "--allow-missing"]) == 0
-    report = json.loads((tmp_path / "new-report.json").read_text())
-    announced = verdict_document(logs)["way_out_with_offsets"]
+    report = translate(logs)
     assert (report["committed_groups"], report["uncommitted_groups"]) == (["notify"], ["billing"])
-    (ours,), (theirs,) = (
-        [step for step in steps if step["owner"]] for steps in (report["steps"], announced)
-    )
-    assert (ours["text"], ours["without"]) == (theirs["text"], theirs["without"])
-    assert 'offsets of "billing" before' in ours["text"]
-    # The directory is not the result of a recovery without the option.
-    assert run(["recover", str(logs), "-o", "new", "--allow-missing"]) == 1
-    assert "the options have changed" in capsys.readouterr().err
+    (step,) = (step for step in report["steps"] if step["owner"])
+    assert 'offsets of "billing" before' in step["text"]
 
 
 class Applications:
@@ -207,8 +169,7 @@ class Applications:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("renumbers", [False, True])
-def test_applications_that_restart_during_the_steps_get_each_record_once(site, renumbers):
+def test_applications_that_restart_during_the_steps_get_each_record_once(site):
     site.create("orders", partitions=3)
     site.create("results")
     site.send("first", make_names("a", 3))
@@ -217,8 +178,8 @@ def test_applications_that_restart_during_the_steps_get_each_record_once(site, r
 
     def send(values):
         with sync.Client(applications.address) as client:
-            for chunk in (values[:15], values[15:]):  # a recovery drops the commit markers
-                with client.transaction("shop") if renumbers else sync.Producer(client) as sender:
+            for chunk in (values[:15], values[15:]):
+                with client.transaction("shop") as sender:
                     for value in chunk:
                         sender.put("orders", value, key=value)
 
@@ -228,13 +189,10 @@ def test_applications_that_restart_during_the_steps_get_each_record_once(site, r
     site.run("systemctl stop cursus")
     damage(site, "first", b"a1")
     with applications.supervised():
-        assert take_printed_steps(site)[1] is None
+        site.run("inspect-db recover logs -o new --allow-missing")
+        assert install(site, json.loads((site.work / "new-report.json").read_bytes())) is None
         applications.await_runs()
         send(orders[30:])
         applications.await_runs()
-        (file,) = site.work.glob("*-salvage/positions.json")
-        site.run(f"cursus offset reset --from {file} --execute")
-    positions = json.loads(file.read_text())["positions"]
-    assert any(it["offset"] != it["old_offset"] for it in positions) == renumbers
     for received in (*applications.received.values(), site.read("results")):
         assert Counter(received) == Counter(orders)

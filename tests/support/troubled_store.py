@@ -63,7 +63,7 @@ def build_troubled_store():
     run_cursus("backup", "--log-dir", data, "-o", folder / "backup")
     publish(data, b"undone")
     replace = ("replace", "--log-dir", data, "--with", folder / "backup")
-    run_cursus(*replace, "--archive", folder / "archive", "--execute")
+    run_cursus(*replace, "--archive", folder / "archive", "--execute", "--accept-loss")
     publish(data, b"z" * 70_000)
     shutil.copytree(data / "orders", data / "orders.bak")
     shutil.move(folder / "gone", data / "gone")

@@ -240,6 +240,11 @@ def test_long_ranges_get_four_records_and_short_ones_are_split_at_segments(site)
     assert len(site.list_served()) == plan.records == 4240 - 3000 - 4 - 1101
 
 
+def test_many_loss_records_are_no_records_for_a_second_rebuild(site):
+    site.fill([10, 100, 10]).remove(10)
+    assert [site.rebuild().records for _ in range(2)] == [20, 20]
+
+
 def cut(site, records):
     os.truncate(site.file(20), site.frames[20 + records].position)
 

@@ -33,6 +33,8 @@ from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 
 STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
 START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
+#: The systemd unit may still name the older program.
+_START_CURRENT: Final = replace(START, action="Start the current broker, not the older one.")
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
 _BUILT: Final = PlannedStep("build", "The recovered directory is already built.")
 NEW_SERIES_ADVICE: Final = "If you make nightly backups, run the next one with `--new-series`."
@@ -46,7 +48,7 @@ _FOR_UPSTREAM: Final = {
     START: replace(START, action="Start upstream Cursus, which accepts a recovered directory."),
     _NEW_BACKUP: replace(_NEW_BACKUP, action="Older backups no longer match, so take a new one."),
 }
-RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
+_RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (
     "Check with the team that runs the consumers, because offsets cannot be moved back."
 )
@@ -273,7 +275,7 @@ def list_steps(
         resets = [replace(it, action=action) for it in _plan_restoring(paths, settings, remaining)]
     else:
         resets = list(_plan_restoring(paths, settings, offsets, warning))
-    rest = list_steps_after_replace(resets, older_release=older_release)
+    rest = [_START_CURRENT if older_release else START, *resets, START_APPLICATIONS, _NEW_BACKUP]
     if are_committed:  # the warning also concerns the groups that no step moves
         rest = add_notes(rest, "applications", "before", warning)
     if later_release:
@@ -301,50 +303,13 @@ def _plan_restoring(
 ) -> Iterator[PlannedStep]:
     """Yield the step that restores ``offsets``, unless it would move no group."""
     if offsets.spared_records:
-        yield build_offsets_step(
-            os.path.join(paths.salvage, offsets.file_name),
-            settings,
-            describe_skipping(offsets.spared_records),
-            _describe_origin(offsets),
-            offsets.short_topics,
-            [warning],
-        )
-
-
-def list_steps_after_replace(
-    offset_steps: Iterable[PlannedStep], *, older_release: bool = False
-) -> list[PlannedStep]:
-    """Return the steps that follow ``cursus replace``, including ``offset_steps``."""
-    # The systemd unit may still name the older program.
-    start_current = PlannedStep(
-        "start", "Start the current broker, not the older one.", START.command
-    )
-    return [
-        start_current if older_release else START,
-        *offset_steps,
-        START_APPLICATIONS,
-        _NEW_BACKUP,
-    ]
-
-
-def build_offsets_step(
-    file: str,
-    settings: Mapping[str, Any],
-    if_skipped: str,
-    origin: str = "",
-    short_topics: Sequence[str] = (),
-    other_warnings: Iterable[str] = (),
-) -> PlannedStep:
-    """Return the step that restores the consumer offsets in ``file``.
-
-    ``origin`` is a sentence about the source of the offsets, if some of them are not exact.
-    ``short_topics`` have a log that ends before a committed offset.
-    """
-    warnings = [origin, _IF_DELETED] if origin else []
-    if short_topics:
-        warnings.append(f"{positions.format_new_records_warning(short_topics, _REMOVE_TOPIC)}.")
-    warnings += filter(None, other_warnings)
-    return plan_offsets_step([reset_command(file, settings)], settings, if_skipped, warnings)
+        command = reset_command(os.path.join(paths.salvage, offsets.file_name), settings)
+        warnings = [origin, _IF_DELETED] if (origin := _describe_origin(offsets)) else []
+        if topics := offsets.short_topics:
+            warnings.append(f"{positions.format_new_records_warning(topics, _REMOVE_TOPIC)}.")
+        warnings += [warning] if warning else []
+        if_skipped = describe_skipping(offsets.spared_records)
+        yield plan_offsets_step([command], settings, if_skipped, warnings)
 
 
 def plan_offsets_step(
@@ -354,7 +319,7 @@ def plan_offsets_step(
 
     Without ``warnings``, the offsets are exact, so the consumers' team has nothing to decide.
     """
-    step = PlannedStep("offsets", RESTORE_OFFSETS, " && ".join(commands), if_skipped=if_skipped)
+    step = PlannedStep("offsets", _RESTORE_OFFSETS, " && ".join(commands), if_skipped=if_skipped)
     if warnings:
         step = step.with_notes("before", ASK_CONSUMER_TEAM).with_notes("after", *warnings)
     advice = advise_on_connection(settings)

@@ -113,6 +113,8 @@ def _list_repeating_groups(
         ]
         unread = sum(_count_records_from(log, offset) for log, offset in starts)
         origin = "an earlier commit" if any(offset for _, offset in starts) else "the beginning"
+        if not unread:  # no lost commit can have taken it further
+            continue
         details.append(
             f"{format_names([group.name])} continues from {origin}, and may get up to "
             f"{format_quantity(unread, 'record')} again, because {group.repeats}"

@@ -15,6 +15,7 @@ from functools import partial
 
 from cursus import restore
 from cursus.console.display import safe_text
+from cursus.console.name_lists import format_names
 from cursus.console.progress import stage
 from cursus.formats.metadata import access_risks
 from cursus.formats.recovery import positions
@@ -211,6 +212,9 @@ def _list_steps(
     if logins:  # only a finished recovery knows them
         note = f"These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
         steps = add_notes(steps, "offsets", "connection", note)
+    if closed := [topic for topic, readers in logins.items() if not readers]:
+        note = f"First admit a reader to {format_names(closed)} with `cursus topic alter`."
+        steps = add_notes(steps, "offsets", "connection", safe_text(note))
     return add_notes(steps, "applications", "before", *map(safe_text, advice))
 
 

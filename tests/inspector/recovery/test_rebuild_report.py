@@ -85,9 +85,9 @@ def list_salvage():
     )
 
 
-def cursus(*words, broker=None, stdin=None):
+def cursus(*words, broker=None):
     address = [f"--broker=127.0.0.1:{broker.port}"] if broker else []
-    return CliRunner().invoke(main, [*words, *address], input=stdin)
+    return CliRunner().invoke(main, [*words, *address])
 
 
 def test_the_screen_has_the_exact_loss_and_three_steps(tmp_path, capsys):
@@ -148,12 +148,11 @@ def test_held_back_events_can_be_sent_again_after_a_placeholder():
         "positions.json",
         "salvage.json",
     ]
-    placeholder = {"key": "x", "aggregate_version": 2, "event_type": "Lost", "value": "{}"}
     with RunningBroker(Path("new")) as broker:
         again = ("produce", "--jsonl", "-f", "new-salvage/held-back/carts-0.jsonl")
         assert cursus(*again, broker=broker).exit_code == 1, "the placeholder must come first"
-        line = json.dumps(placeholder)
-        assert cursus("produce", "carts", "--jsonl", stdin=line, broker=broker).exit_code == 0
+        placeholder = ("aggregate", "append", "carts", "x", "{}", "--version=2", "--type=Lost")
+        assert cursus(*placeholder, broker=broker).exit_code == 0
         assert cursus(*again, broker=broker).exit_code == 0
         with sync.Client(f"127.0.0.1:{broker.port}") as client:
             events = sync.EventStore(client, "carts").read("x").events
@@ -177,6 +176,14 @@ def test_a_group_with_an_earlier_commit_is_listed_with_what_it_repeats(original)
     assert missing.keys() == {"positions", "groups"}
     (group,) = missing["positions"].details
     assert group.startswith('"mail" continues from an earlier commit, and may get up to 5 records')
+
+
+def test_a_group_that_has_nothing_to_repeat_is_not_listed(tmp_path):
+    with BlockingRuntime.start("logs") as runtime:
+        runtime.storage.commit_offsets("mail", "orders", {0: 20})
+    backup = copy(tmp_path / "logs", tmp_path / "backup")
+    shutil.rmtree(Path("logs", layout.INTERNAL_TOPIC))
+    assert [it.kind for it in preview(make_request(backup))] == ["groups"]
 
 
 def test_nothing_is_missing_if_a_current_copy_has_everything(original):

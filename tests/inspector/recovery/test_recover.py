@@ -243,12 +243,14 @@ def test_a_replay_leaves_the_offsets_to_a_step_that_names_its_logins(
 ):
     with BlockingRuntime.start(str(source)) as runtime:
         runtime.storage.alter_topic("orders", DOOR)
+        runtime.storage.commit_offsets("watch", "sealed", {0: 1})
     settings = request.getfixturevalue("settings")
     (config := tmp_path / "broker.yaml").write_text("host: 127.0.0.1\nbroker_port: 7001\n")
     said = recover(*settings, "--config", config, "--no-commit-offsets")[1]
     assert "5. Restore the consumer offsets before you start any consumer.\n" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
-    assert 'These topics need a login: "orders" (as "eve").' in said
+    assert 'need a login: "orders" (as "eve"), "sealed" (nobody may read it).' in said
+    assert 'First admit a reader to "sealed" with `cursus topic alter`.' in said
     with client_of(out / "new") as client:
         client.alter_topic("orders", auth_policy="open")
         assert client.committed("mail", "orders", 0) == 0

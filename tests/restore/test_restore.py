@@ -450,6 +450,8 @@ def test_events_stay_events_without_a_manifest(cursus, client, original, tmp_pat
     assert inspect(["bootstrap-plan", str(logs), "--expect", expected]) == 0
     found = cursus("restore", str(tmp_path / "saved"), "--expect", expected, "--execute")
     assert found.status == 0, found.err
+    assert 'CLOSED: the settings of "audit", "carts"' in found.err
+    client.alter_topic("carts", auth_policy="open")
     assert sync.EventStore(client, "carts").snapshot("x").value == b"state 3"
     assert not client.describe("orders").definition.event_sourcing
 

@@ -1,7 +1,7 @@
 """Plan the consumer groups of a rebuilt directory, and the records that bring them about.
 
-``group_history`` gives the state that the kept records of ``__consumer_offsets`` leave, and
-``group_offsets`` the one that each group must have. The rebuild appends the difference::
+``group_history`` gives the state that the kept records of ``__consumer_offsets`` leave, and the
+salvage the offsets from which each group skips nothing. The rebuild appends the difference::
 
     the same offsets              nothing
     higher offsets                a snapshot with the next revision
@@ -15,6 +15,8 @@ A broker refuses to start if an offset goes back within one epoch.
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+
+from msgspec import structs
 
 from cursus import layout
 from cursus.catalogue.findings import FormatError
@@ -33,8 +35,8 @@ from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
 from inspect_db.recovery.rebuild.definitions import Topics
 from inspect_db.recovery.rebuild.group_history import read_group_history
-from inspect_db.recovery.rebuild.group_offsets import SafeOffsets
 from inspect_db.recovery.rebuild.logs import LogPlan
+from inspect_db.salvage.consumers.reused_offsets import avoid_reused_offsets
 from inspect_db.salvage.directory import DirectorySalvage
 
 _Offsets = Mapping[str, Mapping[int, int]]
@@ -66,7 +68,7 @@ class Groups:
         expected: Expectations,
         now: int,
     ) -> None:
-        self._directory, self._topics, self._now = directory, topics, now
+        self._directory, self._topics, self._logs, self._now = directory, topics, logs, now
         self.history = read_group_history(directory, topics.internal.partitions)
         self.planned: dict[str, GroupPlan] = {}
         self.appended: dict[int, list[Record]] = defaultdict(list)
@@ -78,12 +80,11 @@ class Groups:
         self._changed = {
             it.detail["group"] for it in report_lost_commits(directory.plan.journal, consumers)
         }
-        safe_offsets = SafeOffsets(directory, topics, logs, consumers)
         given = (SavedGroup(it.group, it.topic, {}, it.partitions or 0) for it in expected.groups)
         wanted = {it.group: it for it in (*given, *directory.list_groups_to_restore())}
         for name in sorted({*wanted, *self._stored_epochs}):
             if name in wanted and self._can_exist(wanted[name]):
-                self._plan_group(safe_offsets.restrict(wanted[name]))
+                self._plan_group(self._fit_to_logs(wanted[name]))
             elif consumers.deleted.get(name, 0) < self._stored_epochs.get(name, 0):
                 self._begin_epoch(keys.TOMBSTONE, name)
 
@@ -104,6 +105,27 @@ class Groups:
         if not (has_topic or keys.is_default_group(group.group)):
             self.left_out.append(f"group {group.group}, because its topic {group.topic} is gone")
         return has_topic
+
+    def _fit_to_logs(self, group: SavedGroup) -> SavedGroup:
+        """Keep the offsets above 0 that count records of the new logs, and that skip none."""
+        group = avoid_reused_offsets(self._directory, group)
+        offsets: dict[str, dict[int, int]] = defaultdict(dict)
+        reason = group.inexact_reason
+        for (topic, partition), offset in sorted(_flatten(group.offsets).items()):
+            log = self._logs.get((topic, partition))
+            if log is None or not topic_matches(group.topic, topic):
+                continue
+            # The records of an unfinished commit, and all new ones, follow the end and any jump.
+            end = max([log.salvaged_log.end, *(it.last + 1 for it in log.losses)])
+            if topic in self._topics.renewed:
+                offset = 0
+                reason = reason or f'the files of "{topic}" may be from before a truncation'
+            elif offset > end:
+                offset = end
+                reason = reason or f"it had committed an offset beyond the end of {topic}"
+            if offset:
+                offsets[topic][partition] = offset
+        return structs.replace(group, offsets=dict(offsets), inexact_reason=reason)
 
     def _plan_group(self, wanted: SavedGroup) -> None:
         name, count = wanted.group, self._count_partitions(wanted)

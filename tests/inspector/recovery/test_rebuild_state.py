@@ -4,12 +4,15 @@ In ``support.rides``, each of 15 transactions of the ID ``bill`` has written one
 marker, and has committed the next ride for ``billing``. ``notify`` has committed 8 and 13.
 """
 
+import os
 import shutil
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.repairs import open_storage
 from support.rides import FIRST, PAYMENTS, copy, history, logs, swap, zero
 
 from cursus import layout
@@ -122,18 +125,26 @@ def test_a_pattern_group_drops_the_offsets_of_a_topic_that_is_gone(logs):
     assert planned.left_out == ("group early, because its topic refunds is gone",)
 
 
-@pytest.mark.parametrize("has_run", [False, True])
-def test_a_group_beyond_an_older_log_skips_no_new_record(logs, history, has_run):
-    with engine(logs) as storage:
+@pytest.mark.parametrize("evidence", ["file times", "checksums", "backup", "none"])
+@pytest.mark.parametrize("new_records", [0, 2])
+def test_a_group_beyond_an_older_log_skips_no_new_record(logs, history, new_records, evidence):
+    later = time.time_ns() + 5 * 10**9  # the checksums have only whole seconds
+    with open_storage(logs, lambda: later) as storage:
         storage.commit_offsets("notify", "rides", {0: 28})
     swap(logs, history, "rides")
-    if has_run:
-        with engine(logs) as storage:
-            assert storage.publish("rides", 0, [Record(payload=b"new")] * 2) == range(20, 22)
-    planned, result = rebuild(logs)
-    epoch, offset, _, repeats = describe_group(planned, result, "notify")
-    # The old records may be from the same second as the commit, and then count as new.
-    assert (epoch, offset <= 20, repeats) == ((3, True, True) if has_run else (1, False, False))
+    if new_records:
+        with open_storage(logs, lambda: later + 10**9) as storage:
+            storage.publish("rides", 0, [Record(payload=b"new")] * new_records)
+    for path in logs.glob("rides/*.log") if new_records or evidence != "file times" else ():
+        os.utime(path, ns=(later + 10**9,) * 2)
+    for path in logs.glob("rides/*.crc") if evidence != "checksums" else ():
+        path.unlink()
+    planned, result = rebuild(logs, *[history / "old"] * (evidence == "backup"))
+    if evidence == "none" or (new_records and evidence == "file times"):
+        expected = 3, 0, 0, True
+    else:
+        expected = (3, 20, 1, True) if new_records else (1, 28, 3, False)
+    assert describe_group(planned, result, "notify") == expected
     assert describe_group(planned, result, "billing") == (1, 15, 15, False)
     assert result.partitions["rides", 0].log.next_offset > 10_000_000
 

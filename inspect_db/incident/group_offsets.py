@@ -25,6 +25,7 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
+from inspect_db.salvage.consumers.reused_offsets import avoid_reused_offsets
 from inspect_db.salvage.metadata import definitions
 from inspect_db.salvage.metadata.later_release import is_left_out
 from inspect_db.salvage.reading.log import Log
@@ -43,7 +44,14 @@ class GroupOffsets:
 
     def predict_if_recovered(self) -> list[GroupPosition]:
         """Return where each group continues after a recovery into a new directory."""
-        return list(map(self._predict_recovered, self._salvage.consumers.positions.groups))
+        salvage = self._salvage
+        positions = {
+            it.group: self._predict_recovered(it) for it in salvage.consumers.positions.groups
+        }
+        for group in salvage.list_groups_to_restore() if salvage.keeps_offsets else ():
+            if (lowered := avoid_reused_offsets(salvage, group)).offsets != group.offsets:
+                positions[group.group] = GroupPosition.from_saved(lowered, exact=False)
+        return list(positions.values())
 
     def _predict_recovered(self, group: SavedGroup) -> GroupPosition:
         if is_left_out(group.topic):

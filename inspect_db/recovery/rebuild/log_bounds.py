@@ -11,21 +11,39 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.formats.metadata.log_start import Removal, StartRecord
+from cursus.replay.checks.lost_end import MAX_LOST_OFFSETS
 from cursus.replay.clean_stop import may_checkpoints_lag
+from inspect_db.failure import Failure
+from inspect_db.recovery.rebuild.log_records import ChosenRecords
+from inspect_db.recovery.rebuild.log_segments import list_old_bases
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.reading.log import Log
 from inspect_db.salvage.reading.log_end import explain_unproven_end
+from inspect_db.salvage.reading.problems import list_known_ends
 
 #: A log whose end is unknown continues at a multiple of this, at least this far from any known end.
 END_MARGIN: Final = 10_000_000
 
 
-def list_removals(log: Log, floor: int, start: int, *, has_snapshots: bool) -> tuple[Removal, ...]:
-    """Explain the offsets below ``start``. Those from ``floor`` on are lost."""
+def find_start(log: Log, chosen: ChosenRecords, *, has_events: bool) -> int:
+    """Return the first offset. A lost start needs no loss records if a start record explains it."""
+    if log.files.internal:
+        return 0
+    if has_events:  # a later start would let an aggregate begin at any version
+        return chosen.floor
+    first_offsets = chosen.extents["offset"][:1].tolist()
+    return max(chosen.floor, min([*list_old_bases(log, chosen.extents), *first_offsets], default=0))
+
+
+def list_removals(log: Log, chosen: ChosenRecords, start: int) -> tuple[Removal, ...]:
+    """Explain the offsets below ``start``. Whoever installs the log accepts the lost ones."""
+    floor = min(chosen.floor, start)
     known = StartRecord(lifecycle_epoch=0, removals=tuple(log.gap_classifier.removals))
-    removals = [*known.list_below(floor), *([Removal(floor, start, "lost")] * (floor < start))]
+    removals = list(known.list_below(floor))
+    if floor < start:
+        removals.append(Removal(floor, start, "lost"))
     # Retention removes only events that a snapshot covers, so without any they are lost too.
-    lacks_snapshots = log.begins_at_snapshots and log.definition and not has_snapshots
+    lacks_snapshots = log.definition and log.begins_at_snapshots and chosen.snapshots == []
     return tuple(
         structs.replace(it, cause="accepted_loss") if it.cause == "lost" or lacks_snapshots else it
         for it in removals
@@ -37,15 +55,33 @@ def find_jump(directory: DirectorySalvage, log: Log, appended: int) -> int | Non
 
     ``appended`` offsets after the end go to the commits that the rebuild finishes.
     """
-    highest = max(log.end, *_list_known_ends(directory, log))
+    # A client can commit any offset, so an absurd one must not use up the others.
+    ends = (it for it in _list_known_ends(directory, log) if it <= log.end + MAX_LOST_OFFSETS)
+    highest = max([log.end, *ends])
     if highest > log.end + appended or _may_have_lost_end(directory, log):
         return (highest // END_MARGIN + 2) * END_MARGIN
     return None
 
 
+def require_room(log: Log, end: int) -> None:
+    """Raise :class:`Failure` unless a new record can get the offset ``end``."""
+    if end <= layout.MAX_OFFSET:
+        return
+    topic, partition = log.key
+    cause = "its segments reach the highest possible offset"
+    advice = "`inspect-db salvage` can still save its records"
+    if log.hwm == log.end > log.trusted_end:
+        path = layout.topic_file(topic, layout.hwm_file_name(partition))
+        cause = (
+            f"{path} says that it ends at offset {log.hwm}, which leaves too few for new records"
+        )
+        advice = "If that file is damaged, move it out of the log directory, and try again"
+    raise Failure(f"{topic} partition {partition} cannot be rebuilt, because {cause}. {advice}")
+
+
 def _list_known_ends(directory: DirectorySalvage, log: Log) -> Iterator[int]:
     topic, partition = log.key
-    yield log.find_implied_end().offset
+    yield from (it.offset for it in list_known_ends(log.evidence, log.plan, log.files))
     yield from log.longer_backup_ends.values()
     # A backup of another history supplies no records, but applications may have seen its offsets.
     for it in directory.backup_comparisons:

@@ -79,7 +79,7 @@ class Site(TimedStore):
 
     def rebuild(self, *backups):
         """Replace the store by its rebuild, which must be sound, and return the plan of ``t``."""
-        (new := self.folder / "new").mkdir()
+        (new := self.folder / "new").mkdir(exist_ok=True)
         with open_salvage(str(self.log_dir), fill_from=list(map(str, backups))) as opened:
             saved = opened.directory.save_left_out(None)
             rebuild = plan_rebuild(opened.directory, saved, None, {})
@@ -286,11 +286,17 @@ def test_a_log_jumps_only_if_its_end_is_unproven(site, damage, losses):
         assert storage.publish("t", 0, [Record()])[0] == plan.end == losses[-1][1] + 1
 
 
-def test_an_end_that_leaves_no_offsets_is_refused(site):
-    set_checkpoint(site.fill(), 2**64 - 5)
+def test_an_absurd_commit_is_ignored_and_an_absurd_checkpoint_is_named(site):
+    with site.fill().running() as storage:
+        storage.register_group("g", "t", 1)
+        storage.commit_offsets("g", "t", {0: 2**64 - 1})
+    assert site.rebuild().end == JUMP
+    set_checkpoint(site, 2**64 - 5)
     forget_clean_stop(site)
-    with pytest.raises(Failure, match="t partition 0 cannot be rebuilt"):
+    with pytest.raises(Failure, match=r"because t/partition_0\.hwm says .* move it out"):
         site.rebuild()
+    (site.log_dir / "t/partition_0.hwm").unlink()
+    assert site.rebuild().records == 30
 
 
 def expire_first_segment(site):
@@ -366,6 +372,29 @@ def test_the_events_and_snapshots_after_a_lost_event_are_held_back(site):
         aggregates = storage.aggregates("t", 0)
         assert [aggregates.snapshot(key)[0] for key in (b"a", b"b")] == [2, 5]
         assert storage.append_event("t", 0, make(4)) == 10
+
+
+@pytest.mark.parametrize("has_snapshots", [True, False])
+def test_a_log_that_begins_at_snapshots_keeps_them(site, has_snapshots):
+    def make(n):  # only a snapshot will be left of "old"
+        return Record(key=b"new" if n > 2 else b"old", aggregate_version=n % 3 + 1, payload=b"e")
+
+    with site.fill([4, 2], make, event_sourcing=True).running() as storage:
+        storage.publish("t", 0, [Record(payload=b"x"), Record(payload=b"y")])
+        for key, version in ((b"new", 1), (b"old", 3)):
+            storage.save_aggregate_snapshot("t", 0, key, version, b"state")
+    site.remove(0)
+    record = log_start.StartRecord(
+        lifecycle_epoch=1, removals=(log_start.Removal(0, 4, "retention"),)
+    )
+    (site.log_dir / "t/partition_0.start").write_bytes(log_start.encode(record))
+    if not has_snapshots:
+        shutil.rmtree(site.log_dir / "t/partition_0")
+    site.remember().overwrite(4, 6)
+    assert site.rebuild().held_back == ({} if has_snapshots else {b"new": (2, 1)})
+    with site.running() as storage:
+        versions = [storage.aggregates("t", 0).version(key) for key in (b"old", b"new")]
+    assert versions == ([3, 3] if has_snapshots else [0, 0])
 
 
 def stage(storage, name, *states):

@@ -1,13 +1,10 @@
 """After common faults, an operator follows only the numbered steps, up to the restart."""
 
-import json
 import os
-import re
 
 import pytest
 from support.archives import unpack_tar
 
-from campaigns.incidents import step_invariants
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_invariants import facts, nothing_is_invented
 from campaigns.incidents.recovery import Operator, resume_application
@@ -26,49 +23,31 @@ def inject_fault(accident, work, day, seed=0):
 
 
 def follow(scenario, operator):
-    verdict = json.loads(operator.verdict())
+    verdict = operator.ask()
     operator.follow(verdict["way_out"])
     outcome = resume_application(operator.logs, scenario.ledger)
-    assert set(outcome.served) >= scenario.ledger.records.keys()
     assert not list(nothing_is_invented(scenario, outcome))
     assert not facts(scenario, outcome)["never_read"]
-    if operator.recovered:
-        assert not list(
-            step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
-        )
+    assert outcome.offsets.items() >= scenario.ledger.records.items()
     received = {(group, it) for group, entries in outcome.received.items() for it in entries}
     return verdict, received & scenario.ledger.processed
-
-
-def numbers(text):
-    """The number of each step with a command of the broker, by that command."""
-    notes = r"(?: +(?!\d\. )\S.*\n)*?"
-    return {it[1]: it[0] for it in re.findall(rf"(\d)\. .*\n{notes} +(cursus .*)", text)}
 
 
 @pytest.mark.full_size
 def test_lost_offsets_come_from_the_backup(tmp_path):
     scenario, operator = inject_fault("lose_offsets", tmp_path, day=1)
-    announced = numbers(operator.verdict(""))
     _, again = follow(scenario, operator)
     since = scenario.ledger.processed - scenario.copies[0].ledger.processed
     # The journal has the commits of billing.
     assert again == {(group, entry) for group, entry in since if group != "billing"}
-    assert (numbers(operator.recovered.screen), len(announced)) == (announced, 2)
+    assert all(f'"{group}"' in operator.refusal for group, _ in again)
 
 
 def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
     """The scenario is a tail of zeros after the last commit, with the backup of day 1."""
     scenario, operator = inject_fault("zero_tail", tmp_path, day=1, seed=1)
     verdict, again = follow(scenario, operator)
-    (step,) = (item for item in verdict["way_out"] if item["owner"])
-    assert (again, "deleted a group, first remove it from the file" in step["text"]) == (
-        set(),
-        True,
-    )
-    exact = json.loads((tmp_path / "logs-recovered-salvage/positions.json").read_text())
-    assert exact["unknown"]
-    assert exact["unknown"].keys().isdisjoint(item["group"] for item in exact["positions"])
+    assert (verdict["remedy"], again) == ("rebuild", set())
 
 
 @pytest.mark.full_size

@@ -1,21 +1,19 @@
 """A log has lost its end, and a broker may have given the lost offsets to new records."""
 
-import json
 import time
 from types import SimpleNamespace
 
 import pytest
-from support.rides import ACTIVE, SECOND, bill, copy, history, logs, swap, verdict_document  # noqa: F401
+from support.rides import ACTIVE, SECOND, bill, copy, history, logs, swap  # noqa: F401
 
 from campaigns.incidents.days import Days
 from campaigns.incidents.recovery import Operator
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.formats.recovery import replace_record
 from inspect_db.cli.program import run
 
-WARNING = 'Groups had read beyond the end of "rides". If producers may have written to it'
+WARNING = 'Groups had read beyond the end of "rides".'
 LATE = [b"late-0", b"late-1", b"late-2"]
 
 
@@ -57,87 +55,59 @@ def operator_of(directory):
     return operator
 
 
-def owners(steps):
-    (step,) = (step for step in steps if step["owner"])
-    return step
-
-
 def rides(first, stop):
     return [b"ride-%d" % ride for ride in range(first, stop)]
 
 
-KEPT, RECOVERED = ("rides", layout.INTERNAL_TOPIC), ("rides",)
+WITH_OFFSETS, ALONE = ("rides", layout.INTERNAL_TOPIC), ("rides",)
 
 
 @pytest.mark.parametrize(
     ("parts", "late", "unread"),
     [
-        pytest.param(KEPT, [], [], marks=pytest.mark.full_size),
-        pytest.param(RECOVERED, [], [], marks=pytest.mark.full_size),
-        (KEPT, LATE, rides(10, 20) + LATE),
-        (RECOVERED, LATE, rides(0, 20) + LATE),
+        pytest.param(WITH_OFFSETS, [], [], marks=pytest.mark.full_size),
+        (ALONE, [], []),
+        pytest.param(WITH_OFFSETS, LATE, rides(10, 20) + LATE, marks=pytest.mark.full_size),
+        (ALONE, LATE, LATE),
     ],
 )
-def test_an_owner_who_heeds_the_warning_skips_no_record(outrun, parts, late, unread):
+def test_no_group_skips_a_record_that_has_a_reused_offset(outrun, parts, late, unread):
     operator = operator_of(outrun(*parts, late=late))
-    steps = json.loads(operator.verdict())["way_out"]
-    step = owners(steps)
-    assert WARNING in step["text"]
+    operator.follow(operator.ask()["way_out"])
+    assert '"billing"' in operator.refusal or not unread
     try:
-        for command in filter(None, (it["command"] for it in steps[: steps.index(step)])):
-            operator.run(command)
-        if late and "remove the topic's lines from the file" in step["text"]:
-            operator.run("sed -i '/\"rides\"/d' logs-recovered-salvage/positions.json")
-        if not (late and "leave out the topic's resets" in step["text"]):
-            operator.run(step["command"])
+        operator.run("systemctl start cursus")
         printed = operator.run("cursus consume rides --group billing --until end")
         first = operator.run("cursus consume payments --group audit --count 1")
     finally:
         operator.run("systemctl stop cursus")
     assert printed.encode().splitlines() == unread
     # Audit had read two payments and their markers, unless its commit went back in time too.
-    assert first == ("pay-0\n" if parts == KEPT else "pay-2\n")
+    assert first == ("pay-0\n" if parts == WITH_OFFSETS else "pay-2\n")
 
 
-@pytest.mark.full_size
-def test_recover_and_restore_have_the_warning_too(outrun):
-    operator = operator_of(outrun("rides", late=LATE))
-    printed = operator.run("inspect-db recover logs -o new --allow-missing")
-    assert WARNING in " ".join(printed.split())  # each sentence has its own line
-    try:
-        operator.run("mv logs old && systemctl start cursus")
-        assert WARNING in operator.run("cursus restore new-salvage --execute 2>&1", (0, 3))
-    finally:
-        operator.run("systemctl stop cursus")
+@pytest.fixture
+def warns(tmp_path, capsys):
+    def recover(directory, *options):
+        new = str(tmp_path / "new")
+        assert run(["recover", str(directory), "-o", new, "--allow-missing", *options]) == 0
+        return WARNING in " ".join("".join(capsys.readouterr()).split())
+
+    return recover
 
 
-def test_the_warning_outlasts_an_interrupted_replacement(outrun, tmp_path):
-    directory, new = outrun("rides", late=LATE), tmp_path / "new"
-    assert run(["recover", str(directory), "-o", str(new), "--allow-missing"]) == 0
-    record = replace_record.ReplaceRecord(
-        "log_dir", str(directory), str(tmp_path / "archive"), str(new)
-    )
-    (guard := directory / layout.GUARD).mkdir()
-    (guard / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
-    (guard / layout.GUARD_SEGMENT).write_bytes(b"guard")
-    assert WARNING in owners(verdict_document(directory)["way_out"])["text"]
-
-
-def test_a_crash_after_the_new_records_does_not_hide_the_warning(outrun):
+def test_a_crash_after_the_new_records_does_not_hide_the_warning(outrun, warns):
     directory = outrun("rides", late=LATE)
     with (directory / SECOND).open("ab") as file:
         file.write(b"\0\0\0\x50ab")
-    assert WARNING in owners(verdict_document(directory)["way_out"])["text"]
+    assert warns(directory)
 
 
-def test_no_broker_has_appended_to_a_log_that_ends_with_damage(outrun):
+def test_no_broker_has_appended_to_a_log_that_ends_with_damage(outrun, warns):
     directory = outrun()
     (directory / ACTIVE).write_bytes((directory / ACTIVE).read_bytes()[:200] + bytes(500))
-    assert "beyond the end" not in owners(verdict_document(directory)["way_out"])["text"]
+    assert not warns(directory)
 
 
-def test_a_backup_that_continues_the_log_shows_that_its_records_are_old(outrun, history):  # noqa: F811
-    assert (
-        "beyond the end"
-        not in owners(verdict_document(outrun("rides"), history / "new")["way_out"])["text"]
-    )
+def test_a_backup_that_continues_the_log_shows_that_its_records_are_old(outrun, history, warns):  # noqa: F811
+    assert not warns(outrun("rides"), "--fill-from", str(history / "new"))

@@ -24,7 +24,7 @@ from inspect_db.incident import applications, text
 
 #: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
 _JOURNAL_DOUBT: Final = (
-    "`recover` will warn that records may be missing, because the journal may have lost a commit."
+    "`{}` will warn that records may be missing, because the journal may have lost a commit."
 )
 
 
@@ -52,13 +52,12 @@ def arrange(
     ]
     notes = list(_point_to_placeholders(assessment))
     expects_loss = any(row.is_loss for row in assessment.impact)
-    if (
-        text.recovers(assessment)
-        and not expects_loss
-        and _is_journal_in_doubt(judgement, assessment)
-    ):
+    rebuilds = text.recovers(assessment) or text.repairs(assessment)
+    if rebuilds and not expects_loss and _is_journal_in_doubt(judgement, assessment):
         # This is shorter than the offer, and a database, which stores no offers, shows it too.
-        notes.append(_JOURNAL_DOUBT)
+        notes.append(
+            _JOURNAL_DOUBT.format("cursus repair" if text.repairs(assessment) else "recover")
+        )
         offers = [it for it in offers if it.kind != "recovery_doubt"]
     page = Page(assessment, offers, judgement.findings, notes, {})
     if everything:

@@ -201,14 +201,18 @@ def _offer_unproven_positions(
     )
 
 
-def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
+def announce_doubt(
+    damage: Damage, rows: Sequence[Impact], context: CommandContext
+) -> Iterator[Offer]:
     """Say why a recovery will not be complete, although the ``rows`` count no lost record.
 
     An unfinished last record or a damaged snapshot is such a reason.
     """
     signs = [text for loss in damage.losses.values() for text in loss.loss_signs]
     if signs and not any(row.measure in _LOSS_MEASURES for row in rows):
-        text = f"`recover` will warn that records may be missing. The reason: {signs[0]}."
+        repairs = damage.salvage.keeps_offsets and not context.is_copy
+        program = "cursus repair" if repairs else "recover"
+        text = f"`{program}` will warn that records may be missing. The reason: {signs[0]}."
         yield Offer("recovery_doubt", text, command=None)
 
 

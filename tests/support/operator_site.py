@@ -9,7 +9,7 @@ from campaigns.incidents.recovery import Operator
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from support.rides import copy
+from support.rides import accept_loss, copy
 
 
 def make_names(prefix, stop, start=0):
@@ -65,9 +65,9 @@ class Site(Operator):
         copy(self.work / name / part, self.logs / part)
 
     def take(self, verdict):
-        """Run the numbered steps, and leave the broker running."""
+        """Run the numbered steps, accept any loss, and leave the broker running."""
         for command in filter(None, (step["command"] for step in verdict["way_out"])):
-            self.run(command)
+            self.run(accept_loss(command))
 
     def read(self, topic, group=None):
         option = f" --group {group}" if group else " --from earliest"

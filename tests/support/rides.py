@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -19,9 +20,11 @@ from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord
 from cursus.formats.record import Record
 from inspect_db import sources
 from inspect_db.incident import verdict
+from inspect_db.salvage import DirectorySalvage
 from support.warm_commands import warm_commands
 
 FIRST, SECOND, ACTIVE = (f"rides/{layout.segment_log(0, base)}" for base in (0, 10, 20))
+ONE_COMMAND = ["systemctl stop", "cursus repair", "systemctl start"]
 PAYMENTS, CARTS = (f"{topic}/{layout.segment_log(0, 0)}" for topic in ("payments", "carts"))
 
 
@@ -129,15 +132,30 @@ def figures(document):
     }
 
 
+def list_programs(document):
+    """Return the first two words of the command of each step that has one."""
+    commands = filter(None, (step["command"] for step in document["way_out"]))
+    return [" ".join(command.split()[:2]) for command in commands]
+
+
 def follow(document):
-    """Run the commands of the verdict's recovery steps, except those for ``systemctl``."""
+    """Run the commands of the steps, except those for ``systemctl``. Accept any listed loss."""
     path = f"{warm_commands()}:{os.environ['PATH']}"
-    for step in document["way_out"]:
-        if step["command"] and not step["command"].startswith("systemctl"):
-            assert "localhost:9000" not in step["command"], "this is not a broker of the test"
-            subprocess.run(
-                ["sh", "-c", step["command"]], check=True, env=os.environ | {"PATH": path}
-            )
+    for command in filter(None, (step["command"] for step in document["way_out"])):
+        if not command.startswith("systemctl"):
+            assert "localhost:9000" not in command, "this is not a broker of the test"
+            command = accept_loss(command)
+            subprocess.run(["sh", "-c", command], check=True, env=os.environ | {"PATH": path})
+
+
+def accept_loss(command):
+    """Return a step's command as an operator runs it who accepts what a repair would lose."""
+    return f"{command} --accept-loss" if command.startswith("cursus repair") else command
+
+
+def translating():
+    """Let recoveries in this process renumber the records, as those before 0.34.0 did."""
+    return patch.object(DirectorySalvage, "keeps_offsets", False)
 
 
 def files(root):

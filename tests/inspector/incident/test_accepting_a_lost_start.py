@@ -1,10 +1,8 @@
 """The steps for a log that has lost its start, if no recovery brings the records back."""
 
-import re
-
 import pytest
 from support.repairs import FIRST, SECOND, here, made, open_storage, repair
-from support.rides import verdict_document
+from support.rides import ONE_COMMAND, list_programs, verdict_document
 
 from inspect_db.cli.program import run
 
@@ -13,7 +11,7 @@ __all__ = ["here", "made"]  # fixtures
 
 @pytest.mark.parametrize("is_passed", [False, True])
 @pytest.mark.parametrize("has_index", [False, True])
-def test_the_decision_ends_the_alarm_and_keeps_the_offsets(is_passed, has_index):
+def test_the_repair_ends_the_alarm_and_keeps_the_offsets(is_passed, has_index):
     for path in FIRST.parent.glob(FIRST.name if has_index else f"{FIRST.stem}.*"):
         path.unlink()
     if is_passed:
@@ -25,10 +23,10 @@ def test_the_decision_ends_the_alarm_and_keeps_the_offsets(is_passed, has_index)
     assert document["verdict"] == "starts_with_damage"
     assert ("docs/upgrading.md" in text, "lost+found" in text) == (not is_passed, not is_passed)
     assert [it["records"] for it in document["offers"]] == ([10] if is_passed else [])
-    assert "inspect-db recover" not in text
-    assert not any("accept" in (step["command"] or "") for step in document["way_out"])
-    (options,) = re.findall("`cursus repair (.*?)`", text)
-    assert repair(options)[0] == 0
+    assert (document["remedy"], list_programs(document)) == ("in_place", ONE_COMMAND)
+    (command,) = (it["command"] for it in document["way_out"] if "--execute" in str(it["command"]))
+    options = command.removeprefix("cursus repair")
+    assert [repair(it)[0] for it in (options, f"{options} --accept-loss")] == [3, 0]
     assert run(["verdict", "log"]) == 0
     with open_storage() as broker:
         assert broker.partition("orders", 0).inner.next == 30

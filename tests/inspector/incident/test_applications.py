@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from support.rides import CARTS, SECOND, copy, follow, swap, verdict_document, zero
+from support.rides import CARTS, SECOND, copy, follow, swap, translating, verdict_document, zero
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -24,7 +24,6 @@ from inspect_db.recovery.finalise import find_problem
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 ACCOUNTS = f"accounts/{layout.segment_log(0, 0)}"
-SKIP_REPAIRED = "Skip those that you have already repaired, because no file shows a repair."
 REUSED = "New events reuse those versions, so rebuild projections that store versions."
 
 
@@ -65,14 +64,13 @@ def write_accounts(logs, events):
 def test_both_lists_of_steps_give_the_versions_that_the_new_broker_has(logs):
     zero(logs / CARTS, 4, 5)
     expected = [
-        REBUILD_PROJECTIONS,
         'The aggregate "a" of "carts" goes back from version 5 to 2.',
         'The aggregate "b" of "carts" goes back from version 5 to 2.',
         REUSED,
     ]
     assert list_notes(verdict_document(logs)["way_out"]) == expected
     report = recover(logs)
-    assert list_notes(report["steps"]) == expected
+    assert report["advice"] == expected
     with Broker("new") as broker, Client(broker.address) as client:
         assert [EventStore(client, "carts").read(key).version for key in "ab"] == [2, 2]
     assert [it["topic"] for it in report.pop("incomplete_transactions")] == ["carts"]
@@ -81,7 +79,7 @@ def test_both_lists_of_steps_give_the_versions_that_the_new_broker_has(logs):
 
 def test_a_lost_last_event_is_named_from_the_index(logs):
     zero(logs / CARTS, 8, 8)
-    assert list_notes(verdict_document(logs)["way_out"])[1:] == [
+    assert list_notes(verdict_document(logs)["way_out"]) == [
         'The aggregate "a" of "carts" goes back from version 5 to 4.',
         REUSED,
     ]
@@ -90,7 +88,7 @@ def test_a_lost_last_event_is_named_from_the_index(logs):
 def test_a_lost_last_event_without_an_index_is_still_mentioned(logs):
     zero(logs / CARTS, 8, 8)
     (logs / layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_INDEX)).unlink()
-    assert list_notes(verdict_document(logs)["way_out"])[1:] == [
+    assert list_notes(verdict_document(logs)["way_out"]) == [
         'Aggregates of "carts" may go back to an earlier version.',
         REUSED,
     ]
@@ -121,37 +119,23 @@ def test_a_gap_in_a_compacted_topic_warns_of_older_values(logs):
     ]
 
 
-def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, history):
+def test_only_new_offsets_make_applications_rebuild_their_state(logs, history):
     swap(logs, history, "payments")
-    document = verdict_document(logs)
-    transactions = (
-        f"Complete or reverse the incomplete transactions that {logs.parent}/it_s_here-saved/"
-        "incomplete-transactions.ndjson lists, because no worker repeats them."
-    )
-    *notes, last_note = list_notes(document["way_out"])
-    assert notes == [REBUILD_PROJECTIONS, transactions, SKIP_REPAIRED]
-    assert "new backups fail their validation" in last_note
-    assert document["offers"] == []
+    assert REBUILD_PROJECTIONS not in join_texts(verdict_document(logs)["way_out"])
+    (logs / layout.MANIFEST).unlink()
+    assert REBUILD_PROJECTIONS in list_notes(verdict_document(logs)["way_out"])
 
 
 @pytest.mark.slow
-def test_backups_fail_with_a_kept_gap_and_pass_after_the_offered_recovery(logs):
+def test_after_the_repair_of_a_gap_groups_go_on_and_backups_pass(logs):
     remove_segment(logs / SECOND)
     document = verdict_document(logs)
-    assert "new backups fail their validation" in join_texts(document["way_out"])
-    assert list_notes(document["way_out"]) == []
-    with BlockingRuntime.start(str(logs)):
-        pass
-    back_up(str(logs), "monday")
-    assert find_problem("monday")
-    (offer,) = document["offers"]
-    run_command(f"{offer['command']} --json > report.json")
-    _, _, install, _, offsets, *_ = json.loads(Path("report.json").read_text())["steps"]
-    run_command(install["command"])
+    assert (list_notes(document["way_out"]), document["offers"]) == ([], [])
+    follow(document)
     with Broker(logs) as broker, Client(broker.address) as client:
-        run_command(f"{offsets['command']} --broker {broker.address}")
         with Consumer(client, "rides", group="notify", until="end") as records:
-            assert [it.value for it in records] == [b"ride-%d" % n for n in range(20, 30)]
+            read = [(it.offset, it.value) for it in records]
+    assert read == [(n, b"ride-%d" % n) for n in range(20, 30)]
     back_up(str(logs), "tuesday")
     assert find_problem("tuesday") is None
     assert run(["verdict", str(logs), "--strict", "--fill-from", "tuesday"]) == 0
@@ -189,7 +173,8 @@ def test_the_projection_of_the_manual_stops_after_a_recovery(logs, capsys):
     write_accounts(logs, [(b"alice", n) for n in range(1, 7)])
     run_projection(logs)
     zero(logs / ACCOUNTS, 2, 2)
-    recover(logs)
+    with translating():
+        recover(logs)
     for new_events in (0, 5):  # the stored offset is beyond the end, and then has another event
         write_accounts("new", [(b"bob", n + 1) for n in range(new_events)])
         with pytest.raises(SystemExit, match="The log has changed"):
@@ -208,7 +193,8 @@ def test_the_placeholder_of_the_manual_keeps_later_events_snapshots_and_offsets(
     with Broker(logs) as broker, Client(broker.address) as client:
         EventStore(client, "accounts").save_snapshot("alice", "50", version=5)
     zero(logs / ACCOUNTS, 2, 2)
-    recover(logs)
+    with translating():
+        recover(logs)
     page, file = (DOCS / "salvage.md").read_text(), Path("new-salvage/accounts-0.jsonl")
     lines = file.read_text().splitlines(keepends=True)
     lines.insert(2, re.search(r'\{"topic": "accounts".*\n', page)[0])
@@ -216,8 +202,6 @@ def test_the_placeholder_of_the_manual_keeps_later_events_snapshots_and_offsets(
     with Broker("edited") as broker:
         restore = re.search("cursus restore .*--edited.*", page)[0]
         run_command(f"{restore.replace('HOST:PORT', broker.address)} > said 2>&1 || [ $? = 3 ]")
-        reset = re.search("cursus offset reset .*", Path("said").read_text())[0]
-        run_command(f"{reset} --execute --broker {broker.address}")
     run_command(
         f"cursus replace --log-dir {shlex.quote(str(logs))} --with edited --archive old --execute"
     )
@@ -230,14 +214,12 @@ def test_the_placeholder_of_the_manual_keeps_later_events_snapshots_and_offsets(
             assert [it.aggregate_version for it in records] == [6]
 
 
-def test_aggregates_that_a_kept_log_serves_without_their_first_events_are_named(tmp_path):
+def test_one_note_says_that_a_start_would_serve_the_events_that_are_held_back(tmp_path):
     write_accounts(logs := tmp_path / "logs", [(b"alice", 1), (b"alice", 2)])
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.partition("accounts", 0).roll()
     write_accounts(logs, [(b"alice", 3), (b"bob", 1)])
     remove_segment(logs / ACCOUNTS)
-    assert list_notes(verdict_document(logs)["way_out"]) == [
-        'The first events of the aggregate "alice" of "accounts" are lost.',
-        "The broker serves the later events without an error, so a replay gives a wrong state.",
-        "Only a snapshot that includes the lost events gives the right state.",
-    ]
+    steps = verdict_document(logs)["way_out"]
+    assert join_texts(steps).count("It holds back 1 intact event after the lost ones") == 1
+    assert 'The aggregate "alice" of "accounts" goes back from version 3 to 0.' in list_notes(steps)

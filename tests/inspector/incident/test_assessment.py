@@ -4,6 +4,7 @@ import gzip
 import json
 import lzma
 import os
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,6 +15,7 @@ from support.rides import (
     ACTIVE,
     CARTS,
     FIRST,
+    ONE_COMMAND,
     PAYMENTS,
     SECOND,
     bill,
@@ -23,6 +25,7 @@ from support.rides import (
     files,
     follow,
     kinds,
+    list_programs,
     swap,
     verdict_document,
     work,
@@ -46,6 +49,7 @@ from inspect_db.salvage import salvage_with_report
 def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
     document = verdict_document(logs)
     assert (document["incidents"], document["impact"], document["way_out"]) == ([], [], [])
+    assert document["remedy"] == "none"
     assert run(["verdict", str(logs)]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 5
     assert run(["verdict", str(logs), "--fill-from", "nowhere"]) == 1
@@ -56,7 +60,7 @@ def test_a_crash_needs_only_a_start(logs):
     (logs / ACTIVE).write_bytes(data + data[:20])
     document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["crash"], [])
-    assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
+    assert (document["remedy"], list_programs(document)) == ("none", ["systemctl start"])
 
 
 def test_a_log_that_was_cut_below_its_checkpoint_is_no_crash(logs):
@@ -122,6 +126,7 @@ def test_undoing_a_rename_gives_the_same_files(name, logs, history):
         expected[("billing", "never_read")] = ("at_most", 10 - 9)
         expected[("notify", "never_read")] = ("at_most", 10 - 8)
     assert figures(document) == expected
+    assert "cursus repair" not in list_programs(document)
     follow(document)
     assert files(logs) == files(history / "new")
 
@@ -133,11 +138,9 @@ def test_a_compressed_segment_is_not_lost_beside_a_running_broker(logs, history)
         document = verdict_document(logs)
     assert kinds(document) == ["renamed"]
     assert figures(document) == {("rides", "recoverable"): ("exact", 10)}
-    stop, rerun = document["way_out"]
-    assert stop["command"] == "systemctl stop cursus"
-    assert "verdict" in rerun["text"]
-    follow(verdict_document(logs))
-    assert files(logs) == files(history / "new")
+    assert list_programs(document) == ONE_COMMAND
+    follow(document)
+    assert (logs / SECOND).read_bytes() == (history / "new" / SECOND).read_bytes()
 
 
 def retire(logs):
@@ -239,18 +242,11 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         ("billing", "never_read"): ("exact", 2),
     }
     assert "--fill-from" in document["way_out"][1]["text"]
-    assert [(step["command"] or "").split()[:2] for step in document["way_out"]] == [
-        ["systemctl", "stop"],
-        ["inspect-db", "recover"],
-        ["cursus", "replace"],
-        ["systemctl", "start"],
-        ["cursus", "offset"],
-        [],
-        [],
-    ]
-    assert [step["owner"] for step in document["way_out"]][-4:] == [False, True, False, False]
-    assert "before you start any consumer" in document["way_out"][-3]["text"]
-    assert document["way_out"][-2]["text"].endswith("Then start the applications.")
+    assert (document["remedy"], list_programs(document)) == ("rebuild", ONE_COMMAND)
+    stop, _, repair, *_ = document["way_out"]
+    assert "applications that retry can keep running" in stop["text"]
+    assert repair["command"] == f"cursus repair --log-dir {shlex.quote(str(logs))} --execute"
+    assert "changes nothing, lists the loss" in repair["text"]
 
 
 def test_a_backup_fills_what_it_has(logs, history):
@@ -259,7 +255,7 @@ def test_a_backup_fills_what_it_has(logs, history):
     document = verdict_document(logs, history / "old")
     assert figures(document)["rides", "recoverable"] == ("exact", 5)
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
-    assert any(f"--fill-from {history}/old" in (it["command"] or "") for it in document["way_out"])
+    assert any(f"--from {history}/old" in (it["command"] or "") for it in document["way_out"])
 
 
 def test_markers_are_not_records(logs):
@@ -285,18 +281,25 @@ def test_aggregates_are_named_if_their_whole_log_is_gone(logs):
     assert found["a", "missing_versions"] == found["b", "missing_versions"] == ("at_least", 5)
 
 
-def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, history):
+def test_a_gap_is_rebuilt_unless_a_backup_has_its_records(logs, history):
     (logs / SECOND).unlink()
     document = verdict_document(logs)
     assert (kinds(document), figures(document)["rides", "destroyed"]) == (
         ["missing"],
         ("exact", 10),
     )
-    commands = [step["command"] for step in document["way_out"]]
-    assert commands == [None, None, None, "systemctl start cursus", None]
+    assert (document["remedy"], list_programs(document)) == ("rebuild", ONE_COMMAND)
     filled = verdict_document(logs, history / "old")
     assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
-    assert any("cursus repair" in (step["command"] or "") for step in filled["way_out"])
+    assert (filled["remedy"], list_programs(filled)) == ("in_place", ONE_COMMAND)
+
+
+def read_offsets(logs):
+    """Return where the two groups continue, in a directory whose verdict must be clean."""
+    assert verdict_document(logs)["verdict"] == "starts_clean"
+    with BlockingRuntime.start(str(logs)) as runtime:
+        groups = runtime.storage.groups
+        return {it: groups[it].offsets.get("rides", {}).get(0, 0) for it in ("billing", "notify")}
 
 
 def test_older_offsets_concern_every_group(logs, history):
@@ -305,18 +308,20 @@ def test_older_offsets_concern_every_group(logs, history):
     assert kinds(document) == ["different_times"]
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
-    (owner,) = (step for step in document["way_out"] if step["owner"])
-    assert "--partition 0 --to 15 --execute billing" in owner["command"]
-    assert "5 more records" in owner["without"]
+    assert list_programs(document) == ONE_COMMAND
+    follow(document)
+    assert read_offsets(logs) == {"billing": 15, "notify": 8}
 
 
-def test_a_group_that_would_skip_new_records_is_named_if_the_directory_is_kept(logs, history):
+def test_a_group_that_is_ahead_of_its_log_skips_no_new_record(logs, history):
     swap(logs, history, layout.INTERNAL_TOPIC)
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 25})
     swap(logs, history, "rides")
-    texts = [step["text"] for step in verdict_document(logs)["way_out"]]
-    assert any('"notify" a new group. Otherwise they skip new records' in text for text in texts)
+    follow(verdict_document(logs))
+    offset = read_offsets(logs)["notify"]
+    with BlockingRuntime.start(str(logs)) as runtime:
+        assert runtime.storage.partition("rides", 0).hwm > 25 >= offset
 
 
 def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(logs, history):
@@ -392,19 +397,16 @@ def lose_first_commits(logs, group, *, more_rides):
 
 
 @pytest.mark.slow
-def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs, tmp_path):
+def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs):
     backup = lose_first_commits(logs, "notify", more_rides=0)
     assert next(verdict.format_page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
     document = verdict_document(logs)
     assert kinds(document) == ["missing"]
-    assert "--fill-from BACKUP" in document["way_out"][0]["text"]
+    assert "--fill-from BACKUP" in document["way_out"][1]["text"]
     document = verdict_document(logs, backup)
     assert document["impact"] == []
-    saving = [it for it in document["way_out"] if "inspect-db recover" in (it["command"] or "")]
-    follow({"way_out": saving})
-    (report,) = tmp_path.glob("*/salvage.json")
-    groups = {it["group"]: it["offsets"] for it in json.loads(report.read_text())["groups"]}
-    assert (groups["billing"], groups["notify"]) == ({"rides": {"0": 15}}, {"rides": {"0": 13}})
+    follow(document)
+    assert read_offsets(logs) == {"billing": 15, "notify": 13}
 
 
 def test_the_groups_that_lose_their_offsets_are_named(logs):
@@ -429,10 +431,11 @@ def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
         assert not report.has_all_positions
 
 
-def test_a_directory_is_kept_if_a_backup_shows_that_the_lost_commits_were_old(logs):
+def test_nothing_is_lost_if_a_backup_shows_that_the_lost_commits_were_old(logs):
     document = verdict_document(logs, lose_first_commits(logs, "billing", more_rides=2))
     assert (kinds(document), document["impact"]) == (["missing"], [])
-    assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
+    follow(document)
+    assert read_offsets(logs) == {"billing": 16, "notify": 14}
 
 
 def test_if_several_topics_are_older_any_log_may_be(logs, history):
@@ -473,7 +476,8 @@ def test_a_lost_manifest_needs_a_restore_and_a_look_at_the_settings(logs):
     (logs / layout.MANIFEST).unlink()
     document = verdict_document(logs)
     assert kinds(document) == ["missing"]
-    assert any("everyone access" in step["text"] for step in document["way_out"])
+    assert any("admits nobody" in step["text"] for step in document["way_out"])
+    assert (document["remedy"], "new offsets" in str(document["way_out"])) == ("recover", True)
     assert any("inspect-db recover" in (step["command"] or "") for step in document["way_out"])
 
 
@@ -482,7 +486,7 @@ def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):
     manifest["topics"] = [item for item in manifest["topics"] if item["name"] != "carts"]
     (logs / layout.MANIFEST).write_text(json.dumps(manifest))
     document = verdict_document(logs)
-    assert kinds(document) == ["orphan"]
+    assert (kinds(document), document["remedy"]) == (["orphan"], "by_hand")
     assert figures(document) == {("carts", "possibly_missing"): ("at_most", 10)}
     follow(document)
     assert judge(str(logs)).verdict == "starts_clean"

@@ -120,7 +120,7 @@ def test_a_command_that_copies_names_the_cause(monkeypatch, words):
 def test_a_replacement_that_cannot_archive_the_block_goes_on_with_a_new_disk(monkeypatch):
     monkeypatch.setattr(trees, "can_rename", lambda *_: False)
     BadDisk(monkeypatch, FIRST, 4096)
-    assert "first mount a new, empty disk" in verdict_document("log")["way_out"][2]["text"]
+    assert "move the broker to a new one" in verdict_document("log")["way_out"][2]["text"]
     words = ["replace", "--log-dir", "log", "--with", "fresh", "--archive", "archive", "--execute"]
     assert "mount a new, empty one at" in " ".join(CliRunner().invoke(main, words).output.split())
     Path("log").rename("old disk")

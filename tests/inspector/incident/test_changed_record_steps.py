@@ -62,7 +62,10 @@ def test_the_verdict_names_them_and_calls_none_gone(site, show, topic):
     assert re.search(r"checksums cover (\d+) of \1 records", text)
     assert re.search(f"{topic}/0 +corrupt records that are left out +2", text)
     assert ("leaves out 2 later events" in text) == (topic == "carts")
-    text = text.replace("--allow-missing", "").replace("Keep the events after a lost one", "")
+    text = text.replace("If anything would be lost", "").replace(
+        "Keep the events after a lost one", ""
+    )
+    text = re.sub("It holds back.*", "", text)
     assert not re.search("missing|lost", text), text
 
 

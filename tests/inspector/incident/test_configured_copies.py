@@ -22,7 +22,6 @@ from support.repairs import (
 )
 from support.rides import copy, follow
 
-from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.cli.main import main
 from inspect_db.cli.program import run
@@ -103,7 +102,9 @@ def test_the_steps_keep_a_record_that_only_the_series_has(judge):
     change(FIRST, 3)
     change(ACTIVE, 25)
     status, _, document = judge(f"{CONFIGURED} --fill-from old")
-    assert status == 4
+    here = os.getcwd()
+    options = f"--config {here}/broker.json --log-dir {here}/log --from {here}/old"
+    assert (status, list_commands(document)[1]) == (4, f"cursus repair {options} --execute")
     follow(document)
     assert read_bytes("log") == before
     assert judge()[:2] == (0, [name_night(1)])
@@ -135,14 +136,18 @@ def test_the_series_is_used_only_for_its_own_directory(
     assert judge(words)[:2] == (0, [name_night(1)] if is_used else [])
 
 
-def test_the_printed_recovery_uses_the_same_copies(judge):
+def test_the_configuration_alone_names_the_directory_and_the_copies(judge, inspect):
+    here = os.getcwd()
+    settings = {"log_dir": f"{here}/log", "backup_series_dir": "series"}
+    Path("broker.json").write_text(json.dumps(settings))
     add_night(1)
     change(FIRST, 3)
-    Path("log", layout.MANIFEST).unlink()
-    for option, ending in (("", f" --fill-from {os.getcwd()}/series"), ("--no-backups",) * 2):
-        commands = list_commands(judge(f"{CONFIGURED} {option}")[2])
-        (recover,) = (it for it in commands if it.startswith("inspect-db recover"))
-        assert recover.endswith(ending)
+    for option, remedy in (("", "in_place"), (" --no-backups", "rebuild")):
+        document = judge(f"--config broker.json{option}")[2]
+        command = f"cursus repair --config {here}/broker.json{option} --execute"
+        assert (document["remedy"], list_commands(document)[1]) == (remedy, command)
+    Path("broker.json").write_text("{}")
+    assert [inspect(it)[0] for it in ("verdict", "verdict --config broker.json")] == [2, 2]
 
 
 @pytest.mark.parametrize(("option", "status"), [("", 0), ("--no-backups", 3)])
@@ -251,7 +256,7 @@ def test_a_lost_first_segment_gets_its_action_before_the_other_explanation(judge
     for path in FIRST.parent.glob(f"{FIRST.stem}.*"):
         path.unlink()
     text = judge()[2]["way_out"][1]["text"]
-    assert (text.startswith("Build a recovered"), "Downgrade" in text) == (True, True)
+    assert (text.startswith("Repair the directory"), "Downgrade" in text) == (True, True)
 
 
 @pytest.mark.parametrize("offset", [0, 5])

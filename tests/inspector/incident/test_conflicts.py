@@ -73,11 +73,9 @@ def test_other_damage_is_still_recovered(logs):
     document = verdict_document(logs)
     assert kinds(document) == ["conflict_copies", "damaged_bytes"]
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
-    first, _, third, *_ = document["way_out"]  # `recover` also gives the replacement the number 3
-    assert third["command"].startswith("cursus replace")
-    assert "for example with `systemctl stop cursus`. Then exclude the directory" in first["text"]
-    follow({"way_out": [first]})
-    assert kinds(verdict_document(logs)) == ["damaged_bytes"]
+    assert document["remedy"] == "by_hand"
+    follow(document)
+    assert verdict_document(logs)["verdict"] == "starts_clean"
 
 
 @pytest.mark.parametrize("name", ["notes (conflicted copy).txt", "rides/partition_7 2.hwm"])

@@ -94,7 +94,7 @@ def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
             zero(log, 1, 1)
     document = verdict_document(logs)
     assert document["impact"] == []
-    assert "Build a recovered directory" in get_texts(document)
+    assert "Repair the directory" in get_texts(document)
     assert "settings of" not in get_texts(document)
     groups = salvage_with_report(str(logs), "saved").groups
     assert {it.group: it.offsets for it in groups if it.offsets} == {

@@ -1,10 +1,8 @@
 """What a verdict and a salvage do with a copy if something whole is gone."""
 
 import gzip
-import hashlib
 import json
 import os
-import re
 import shutil
 import time
 
@@ -14,11 +12,13 @@ from support.rides import (
     ACTIVE,
     CARTS,
     FIRST,
+    ONE_COMMAND,
     SECOND,
     copy,
     expire,
     figures,
     follow,
+    list_programs,
     verdict_document,
     work,
     zero,
@@ -139,13 +139,7 @@ def test_only_lost_first_records_come_back(logs, backup, history_name):
 def test_the_steps_end_the_alarm_and_bring_back_no_expired_record(logs, backup, history_name):
     for event in history_name.split(", "):
         EVENTS[event](logs)
-    steps = verdict_document(logs, backup)["way_out"]
-    # Only a person may accept a loss, so that command is a part of its step's text.
-    text = " ".join(it["text"] for it in steps)
-    accepting = re.findall("`(cursus repair [^`]*--accept-loss[^`]*)`", text)
-    # The step that restores the offsets needs a running broker.
-    commands = [*accepting, *(it["command"] for it in steps if not it["owner"])]
-    follow({"way_out": [{"command": it} for it in commands]})
+    follow(verdict_document(logs, backup))
     assert save(logs)[1] == RIDES[HISTORIES[history_name][1] :]
     assert verdict_document(logs)["verdict"] == "starts_clean"
 
@@ -246,22 +240,14 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
 
 
 @pytest.mark.slow
-def test_lost_groups_come_back_and_a_step_restores_their_old_offsets(logs, backup, tmp_path):
+def test_lost_groups_come_back_with_their_old_offsets(logs, backup):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     document = verdict_document(logs, backup)
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
-    follow({"way_out": [it for it in document["way_out"] if " recover " in (it["command"] or "")]})
-    (report,) = tmp_path.glob("*-report.json")
-    assert {"billing", "notify"} <= {it["group"] for it in json.loads(report.read_text())["groups"]}
-    (step,) = (item for item in document["way_out"] if item["owner"])
-    (dated,) = tmp_path.glob("*-salvage/positions-20??-??-??.json")
-    assert (document["offers"], str(dated) in step["command"]) == ([], True)
-    found = {it["group"]: it["offset"] for it in json.loads(dated.read_text())["positions"]}
+    follow(document)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        found = {it: runtime.storage.groups[it].offsets["rides"][0] for it in ("billing", "notify")}
     assert found == {"billing": 15, "notify": 8}  # the journal has the later commits of billing
-    # The digest covers the value, the key, the type, two versions and the metadata.
-    last = {"topic": "rides", "partition": 0, "offset": 29}
-    last["sha256"] = hashlib.sha256(b"7:ride-290:0:1:01:00:").hexdigest()
-    assert last in json.loads(dated.read_text())["last_records"]
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -460,7 +446,7 @@ def test_a_backup_without_a_recreated_topic_still_repairs_the_others(logs, tmp_p
     steps = verdict_document(logs, backup)["way_out"]
     assert any("remove the topic's directory from the copy" in it["text"] for it in steps)
     shutil.rmtree(backup / "carts")
-    follow({"way_out": [it for it in verdict_document(logs, backup)["way_out"] if not it["owner"]]})
+    follow(verdict_document(logs, backup))
     assert (save(logs)[1], (logs / CARTS).read_bytes()) == (RIDES, b"")
 
 
@@ -512,7 +498,7 @@ def test_the_records_that_copytruncate_has_moved_are_saved(logs):
     assert save(logs)[1] == RIDES
     document = verdict_document(logs)
     assert figures(document) == {("rides", "recoverable"): ("exact", 7)}
-    assert any(" recover " in (step["command"] or "") for step in document["way_out"])
+    assert list_programs(document) == ONE_COMMAND
 
 
 @pytest.mark.slow
@@ -523,9 +509,7 @@ def test_the_steps_reach_their_end_after_copytruncate_in_a_renamed_folder(logs, 
     (logs / f"{ACTIVE}.1").write_bytes(data[:cut])
     (logs / ACTIVE).write_bytes(bytes(cut) + data[cut:])
     (logs / "rides").rename(logs / folder)
-    steps = verdict_document(logs)["way_out"]
-    offline = ("inspect-db recover", "cursus replace")
-    follow({"way_out": [it for it in steps if (it["command"] or "").startswith(offline)]})
+    follow(verdict_document(logs))
     assert not (logs / folder).exists()
     assert save(logs)[1] == RIDES
 

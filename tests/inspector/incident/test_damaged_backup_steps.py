@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.repairs import SECOND, change, here, made, read_files
-from support.rides import verdict_document
+from support.rides import follow, verdict_document
 
 from inspect_db.cli.program import run
 
@@ -81,5 +81,6 @@ def test_a_restored_directory_with_its_checksum_list_keeps_its_steps(proof, caps
     else:
         Path("broker.json").write_text(json.dumps({"log_dir": os.path.abspath("fresh")}))
         options = ["--config", "broker.json"]
-    assert run(["verdict", "fresh", *options]) == 4
-    assert f"cursus replace --log-dir {os.path.abspath('fresh')} " in capsys.readouterr().out
+    assert run(["verdict", "fresh", "--json", *options]) == 4
+    follow(json.loads(capsys.readouterr().out))
+    assert run(["verdict", "fresh", *options]) == 0

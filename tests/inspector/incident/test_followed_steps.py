@@ -41,8 +41,7 @@ def test_an_orphan_comes_back_with_the_offsets_of_its_group(site):
         site.commit("refunder", "refunds", 15)
     verdict = site.ask()
     site.take(verdict)
-    said = site.run("cursus restore logs-refunds-saved --execute 2>&1", (0, 3))
-    site.run(re.search("cursus offset reset .*", said)[0] + " --execute")
+    site.run("cursus restore logs-refunds-saved --execute", (0, 3))
     assert site.read("refunds", "refunder") == make_names("r", 20, 15)
     (delete,) = (it["command"] for it in verdict["way_out"] if "delete" in (it["command"] or ""))
     site.run(delete, (2,))  # pasted again, it must not delete the restored topic
@@ -65,29 +64,6 @@ def test_no_step_deletes_the_offsets_of_a_pattern_in_other_topics(site):
     site.run("cursus topic delete refunds --yes")
     site.run("cursus restore logs-refunds-saved --execute", (0, 3))
     assert site.read("refunds") == make_names("r", 20)
-
-
-def test_the_verdict_warns_before_a_recovery_ends_a_compaction(site):
-    site.create("prices", cleanup_policy="compact")
-    site.send("prices", ["a", "a", "a", "b", "a"], roll=True)
-    site.send("prices", ["c"])
-    with site.storage() as storage:
-        storage.partition("prices", 0).compact()
-    (site.logs / layout.MANIFEST).unlink()
-    steps = site.ask()["way_out"]
-    (build,) = (it for it in steps if "inspect-db recover" in (it["command"] or ""))
-    assert 'COMPACTION IS LOST: retention will delete live keys of "prices"' in build["text"]
-    said = site.run(build["command"])
-    path = site.work / "logs-recovered-salvage/expected.json"
-    assert str(path) in build["text"]
-    expected = json.loads(path.read_text())
-    for topic in (it for it in expected["topics"] if it["topic"] == "prices"):
-        topic["cleanup_policy"] = "compact"
-    path.write_text(json.dumps(expected))
-    again = re.search("inspect-db recover .*", said)[0]
-    site.take({"way_out": site.recovery(again, site.run(again)).report["steps"]})
-    assert "compact" in site.run("cursus topic describe prices --json")
-    assert site.read("prices") == ["b", "a", "c"]
 
 
 def test_an_empty_directory_gets_no_offer_for_what_the_newer_backup_has(site):
@@ -187,21 +163,16 @@ def test_a_directory_from_before_a_truncation_does_not_get_the_later_offsets(sit
     site.backups *= named
     verdict = site.ask()
     assert '"carts" may be from an earlier epoch' in text_of(verdict["incidents"])
-    # Monday's backup proves that the offsets are wrong.
-    assert ("unproven_positions" in [it["kind"] for it in verdict["offers"]]) == (not named)
     site.take(verdict)
     assert site.read("carts", "mailer") == make_names("old", 50)
 
 
-@pytest.mark.parametrize("named", [False, True])
-def test_a_lost_marker_costs_no_offsets_with_a_backup_or_the_offer(site, named):
+def test_a_lost_marker_costs_no_offsets_with_a_backup(site):
     truncate_carts(site)
     (site.logs / "carts" / layout.LIFECYCLE_EPOCH).unlink()
-    site.backups *= named
     verdict = site.ask()
-    offers = [it for it in verdict["offers"] if it["kind"] == "unproven_positions"]
-    assert len(offers) == ("earlier epoch" in text_of(verdict["incidents"])) == (not named)
-    site.take({"way_out": [*verdict["way_out"], *offers]})
+    assert "earlier epoch" not in text_of(verdict["incidents"])
+    site.take(verdict)
     assert site.read("carts", "mailer") == make_names("new", 40, 30)
 
 
@@ -253,7 +224,7 @@ def damage_after_a_backup(site, value):
 
 
 @pytest.mark.parametrize("damage", ["changed record", "lost segment", "lost keys"])
-def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(site, damage):
+def test_a_group_that_has_passed_restored_records_is_named(site, damage):
     topic, base = ("prices", 24) if damage == "lost keys" else ("first", 4)
     if damage == "lost keys":
         site.create(topic, cleanup_policy="compact")
@@ -276,17 +247,11 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
             path.unlink()
     site.commit("late", topic, base + 2)
     offsets = "offset 4" if damage == "changed record" else f"offsets {base} to {base + 1}"
-    steps = site.ask()["way_out"]
-    (reset,) = (step for step in steps if step["owner"])
-    site.take({"way_out": steps[: steps.index(reset)]})
-    for text in (reset["text"], (site.work / "logs-recovered-report.txt").read_text()):
-        assert text.count(f'the recovery restores: "late" ({offsets} of "{topic}/0").') == 1
-        assert "set its `offset` in the file to 0" in text
-    file = site.work / "logs-recovered-salvage/positions.json"
-    file.write_text(file.read_text().replace('"offset": 6,', '"offset": 0,'))
-    site.run(reset["command"])
+    verdict = site.ask()
+    assert text_of(verdict["way_out"]).count(f'"late" ({offsets} of {topic}/0)') == 1
+    site.take(verdict)
     assert site.read(topic, "early") == make_names("o", 10, 4)
-    assert site.read(topic, "late") == make_names("o", 10)
+    assert site.read(topic, "late") == make_names("o", 10, 6)
 
 
 @pytest.mark.parametrize(("committed", "first_unread"), [(8, 8), (10, 9)])
@@ -309,8 +274,7 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(
     site.configure(log_dir=str(site.work / "NEW"))
     site.run("systemctl start cursus")
     restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
-    printed = site.run(f"{restore} 2>&1", (0, 3))
-    site.run(re.search(r"cursus offset reset --from .*", printed)[0])
+    site.run(restore, (0, 3))
     site.run("systemctl stop cursus")
     replace = re.search(r"`(cursus replace .*?)`", " ".join(text.split()))[1]
     site.run(replace.replace("LOG_DIR", "logs"))
@@ -379,8 +343,8 @@ def test_a_lost_log_comes_back_although_it_exceeded_a_limit(site, unsaved, lost)
     assert site.read("clicks") == make_names("a", 10) + make_names("b", 12)
 
 
-@pytest.mark.parametrize("keeps_directory", [False, True])
-def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_directory):
+@pytest.mark.parametrize("has_only_a_cut", [False, True])
+def test_an_application_repairs_its_ledger_from_the_file_alone(site, has_only_a_cut):
     with run_teller(site.logs) as teller:
         teller.transfer(range(6))
         teller.storage.compact_journal()  # so only the copies of the later transfers remain
@@ -388,12 +352,11 @@ def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_direc
     cut_unnoticed(site.logs, "debits", 2 * 3)
     with run_teller(site.logs) as teller:
         teller.transfer([9, 10])
-    if not keeps_directory:
+    if not has_only_a_cut:
         zero_frames(site.logs, "credits", [2 * 1], spared=4)
     steps = json.loads(site.verdict())["way_out"]
     site.follow(steps)
-    assert bool(site.recovered) != keeps_directory
-    (file,) = set(re.findall(r"/\S+\.ndjson", " ".join(step["text"] for step in steps)))
+    (file,) = set(re.findall(r"/\S+\.ndjson", site.recovered.screen))
 
     with run_teller(site.logs) as teller:
         for line in map(json.loads, Path(file).read_text().splitlines()):
@@ -415,7 +378,7 @@ def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_direc
     }
 
 
-def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_recovery(site):
+def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption(site):
     address = site.environment["CURSUS_BROKER"]
     site.create("debits")
     site.create("credits")
@@ -444,10 +407,6 @@ def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_re
         return balances
 
     site.take(site.ask())
-    assert repair("logs-saved", ending="            break") == {"ann": -22, "bob": -24, "shop": 108}
-    assert repair("logs-saved") == {"ann": -52, "bob": -56, "shop": 108}
-    site.run("systemctl stop cursus")
-    report = json.loads(site.run(f"inspect-db recover {site.evidence} -o new --json", (3,)))
-    site.take({"way_out": report["steps"]})
-    assert {it["epoch"] for it in report["incomplete_transactions"]} >= {3, 4, 5, 6, 7}
-    assert repair("new-salvage") == {"ann": -52, "bob": -56, "shop": 108}
+    (saved,) = site.work.glob("cursus-repairs/*/rebuild-1/new-salvage")
+    assert repair(saved, ending="            break") == {"ann": -22, "bob": -24, "shop": 108}
+    assert repair(saved) == {"ann": -52, "bob": -56, "shop": 108}

@@ -22,14 +22,10 @@ def commit_and_cut(logs, offset):
     os.truncate(logs / ACTIVE, 10)
 
 
-def test_the_steps_keep_a_directory_whose_gap_covers_every_group(logs):
+def test_a_gap_that_a_start_would_leave_is_rebuilt(logs):
     commit_and_cut(logs, 30)
     document = verdict_document(logs)
-    steps = " ".join(step["text"] for step in document["way_out"])
-    assert 'keep the gap in "rides"' in steps
-    assert "recovered directory" not in steps
-    assert "new group" not in steps
-    assert [item["kind"] for item in document["offers"]] == ["kept_gap"]
+    assert (document["remedy"], document["offers"]) == ("rebuild", [])
     assert [it["kind"] for it in document["actions"]] == [
         *("create_index", "cut_log", "skip_lost_offsets")
     ]
@@ -38,10 +34,9 @@ def test_the_steps_keep_a_directory_whose_gap_covers_every_group(logs):
     assert "skips no new record" in advice["committed_offset_out_of_range"]
 
 
-def test_a_group_beyond_the_gap_still_needs_a_recovery(logs):
+def test_a_group_beyond_the_gap_needs_a_rebuild(logs):
     commit_and_cut(logs, 2**40)
-    steps = verdict_document(logs)["way_out"]
-    assert any("inspect-db recover" in (step["command"] or "") for step in steps)
+    assert verdict_document(logs)["remedy"] == "rebuild"
 
 
 @pytest.mark.parametrize(

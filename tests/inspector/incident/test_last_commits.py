@@ -5,7 +5,7 @@ import os
 import time
 
 import pytest
-from support.rides import copy, verdict_document
+from support.rides import copy, translating, verdict_document
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -107,6 +107,7 @@ def test_times_that_were_set_by_hand_prove_nothing(after):
 
 
 @pytest.mark.slow
+@translating()
 def test_without_a_proof_the_commit_is_offered_with_its_risk(after, tmp_path, capsys):
     document = verdict_document(logs := after(TOGETHER))
     (offer,) = document["offers"]

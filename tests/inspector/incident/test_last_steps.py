@@ -1,14 +1,20 @@
 """The step for the offsets: its figure, its place in time, and commands that can be pasted."""
 
-import json
+import re
 import shutil
 import subprocess
 
 import pytest
 from support.ride_accidents import zero_offsets
-from support.rides import CARTS, FIRST, SECOND, copy, follow, swap, verdict_document, zero
+from support.rides import (
+    SECOND,
+    copy,
+    follow,
+    translating,
+    verdict_document,
+    zero,
+)
 
-from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.steps import Target, list_manual_steps
@@ -16,56 +22,28 @@ from inspect_db.check.steps import to_rows
 from inspect_db.cli.program import run
 
 
-def find_offsets_step(steps):
-    (step,) = (step for step in steps if step["owner"])
-    return step
-
-
-@pytest.mark.slow
-def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs, tmp_path):
-    with BlockingRuntime.start(str(logs)) as runtime:
-        for group, topic, offset in (("audit", "payments", 8), ("view", "carts", 10)):
-            runtime.storage.register_group(group, topic, 1)
-            runtime.storage.commit_offsets(group, topic, {0: offset})
-    for path in (logs / FIRST, (logs / FIRST).with_suffix(".index")):
-        path.unlink()  # as retention does
-    zero(logs / SECOND, 1, 1)
-    zero(logs / CARTS, 4, 4)  # version 3 of a, so its versions 4 and 5 are left out
-    audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
-    total = audit + view + notify + billing
-    said = f"If you skip this step, consumers reprocess up to {total} more records."
-    assert find_offsets_step(verdict_document(logs)["way_out"])["without"] == said
-    assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
-    steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
-    assert find_offsets_step(steps)["without"] == said
-
-
 def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, history, capsys):
     zero_offsets(logs, history)  # billing now has only an earlier offset, and notify an exact one
-    assert run(["verdict", str(logs)]) == 5
+    with translating():
+        assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
     assert out.count("more records") == out.count("up to 15 more records") == 1
     assert "restore offsets (step 5)" in out.splitlines()[-1]
-    assert (
-        f"up to {13 + 15} more" in find_offsets_step(verdict_document(logs)["way_out"])["without"]
-    )
 
 
-def test_a_recovery_that_loses_nothing_still_changes_offsets(logs, capsys):
+def test_a_repair_that_loses_nothing_changes_no_offsets(logs, capsys):
     data = bytearray((logs / SECOND).read_bytes())
     data[1] ^= 1  # a length field, so no record is lost
     (logs / SECOND).write_bytes(data)
     assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
-    assert "Offsets can change" in out[out.index("Expected result") : out.index("Recovery steps")]
-    assert "reprocess" not in out
+    assert "No lost or redelivered records detected." in out
+    assert not re.search("reprocess|renumber|new offsets|rebuild its state", out)
 
 
-@pytest.mark.parametrize("accident", ["older offsets", "rename", "conflict copy"])
-def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, history, accident):
-    if accident == "older offsets":
-        swap(logs, history, layout.INTERNAL_TOPIC)
-    elif accident == "rename":
+@pytest.mark.parametrize("accident", ["rename", "conflict copy"])
+def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, accident):
+    if accident == "rename":
         (logs / SECOND).rename(logs / f"{SECOND}.bak")
     else:
         shutil.copy(logs / SECOND, logs / SECOND.replace(".log", " (1).log"))
@@ -105,10 +83,11 @@ def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     assert run(["verdict", str(logs), "--config", "broker.yaml"]) == 5
     lines = capsys.readouterr().out.splitlines()
     assert not [line for line in lines if "printf" in line and not line.startswith(" " * 9)]
-    _, recover, replace, _ = (line for line in lines if line.startswith(" " * 9))
-    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {replace}"], text=True)
-    assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
-    follow({"way_out": [{"command": recover}, {"command": replace}]})
+    _, repair, _ = (line.strip() for line in lines if line.startswith(" " * 9))
+    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {repair}"], text=True)
+    options = ["--config", str(folder / "broker.yaml"), "--log-dir", str(logs), "--execute"]
+    assert words.splitlines()[2:] == options
+    follow({"way_out": [{"command": repair}]})
     assert verdict_document(logs)["verdict"] == "starts_clean"
 
 

@@ -107,7 +107,7 @@ def test_the_verdict_says_that_a_recovery_will_warn_of_an_unfinished_record(logs
     document = verdict_document(logs, backup)
     assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
     assert [item["text"] for item in document["offers"]] == [
-        "`recover` will warn that records may be missing. "
+        "`cursus repair` will warn that records may be missing. "
         "The reason: rides partition 0 has 10 unreadable bytes."
     ]
 

@@ -146,7 +146,7 @@ def test_a_group_gets_just_the_records_that_it_has_skipped(site):
     verdict = site.ask()
     missed = [(it["group"], it["records"]) for it in verdict["impact"] if it["group"]]
     assert missed == [("billing", 2)]
-    warning = 'the recovery restores: "billing" (offsets 8 to 9 of "orders/0").'
+    warning = '"billing" (offsets 8 to 9 of orders/0)'
     assert warning in " ".join(step["text"] for step in verdict["way_out"])
     site.take(verdict)
     report = " ".join((site.work / "logs-recovered-report.txt").read_text().split())

@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from support.rides import FIRST, SECOND, copy, expire, follow, verdict_document, work
+from support.rides import FIRST, SECOND, copy, expire, follow, translating, verdict_document, work
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -79,7 +79,8 @@ def test_the_offers_of_the_newest_copy_come_first(logs, history, tmp_path):
 @pytest.mark.slow
 def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, history, tmp_path):
     new = tmp_path / "new"
-    assert run(["recover", str(logs), "-o", str(new)]) == 0
+    with translating():
+        assert run(["recover", str(logs), "-o", str(new)]) == 0
     with BlockingRuntime.start(str(new)) as runtime:
         runtime.storage.publish("rides", 0, [Record(payload=b"later")])
         runtime.storage.delete_topic("carts")

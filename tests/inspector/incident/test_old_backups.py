@@ -1,4 +1,4 @@
-"""Backups from before an earlier recovery, which operators pass together with newer ones."""
+"""Backups from before a recovery with new offsets, which operators pass together with newer ones."""
 
 import os
 import shutil
@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.rides import FIRST, bill, copy, figures, verdict_document, zero
+from support.rides import FIRST, bill, copy, figures, translating, verdict_document, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -23,7 +23,8 @@ def publish(logs, *values):
 
 
 def recover(source, target):
-    assert run(["recover", str(source), "-o", str(target)]) == 0
+    with translating():
+        assert run(["recover", str(source), "-o", str(target), "--no-commit-offsets"]) == 0
     (target / layout.CHECKSUM_LIST).unlink()
     return target
 
@@ -77,9 +78,8 @@ def test_one_line_names_all_old_backups_and_the_recovery_is_complete(recovered, 
     paths = [backups / name for name in ("old", "abandoned", "first")]
     sentence = f"{paths[0]}, {paths[1]} were not used, because they predate an earlier recovery"
     document = verdict_document(recovered, *paths)
-    unused, recovery = document["offers"]
+    (unused,) = document["offers"]
     assert (unused["text"], unused["command"]) == (f"{sentence}.", None)
-    assert recovery["kind"] == "recovery_instead_of_repair"
     assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
     options = [f"--fill-from={path}" for path in paths]
     assert run(["recover", str(recovered), "-o", "again", *options]) == 0

@@ -198,6 +198,6 @@ def test_the_verdict_announces_the_doubt_of_a_recovery_with_a_damaged_journal(lo
     run(["verdict", str(logs)])
     verdict = " ".join(capsys.readouterr().out.split())
     assert "No lost or redelivered records detected." in verdict
-    assert "`recover` will warn that records may be missing" in verdict
+    assert "`cursus repair` will warn that records may be missing" in verdict
     assert run(["recover", str(logs), "-o", str(logs.with_name("new"))]) == 3
     assert "Records may be missing." in capsys.readouterr().out

@@ -39,7 +39,7 @@ def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch
     inside = verdict_document(logs)
     assert inside["in_use"] is None
     assert inside["way_out"] == outside["way_out"]
-    assert [it.split()[1] for it in get_commands(inside)[:3]] == ["stop", "recover", "replace"]
+    assert [it.split()[1] for it in get_commands(inside)[:3]] == ["stop", "repair", "start"]
 
 
 @pytest.mark.slow
@@ -49,19 +49,18 @@ def test_the_folder_above_serves_if_the_working_directory_does_not(
 ):
     if where == "memory" and mounts.find_shorter_lived_storage("/dev/shm", tmp_path) != "in memory":
         pytest.skip("this machine does not have both a disk and a tmpfs")
-    zero(logs / FIRST, 3, 4)
+    conflict(logs)
     backup = copy(history / "old", tmp_path / "backup")
     gone = tempfile.mkdtemp(dir=tmp_path)
     folders = {"memory": "/dev/shm", "log directory": logs, "copy": backup, "deleted": gone}
     monkeypatch.chdir(folders[where])
     os.rmdir(gone)
     document = verdict_document(logs, backup)
-    assert f" --archive {tmp_path}/it_s_here-damaged " in get_commands(document)[1]
-    assert f" -o {tmp_path}/it_s_here-recovered " in document["offers"][-1]["text"]
+    assert f" {tmp_path}/it_s_here-conflicts/" in get_commands(document)[1]
 
 
 def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsys):
-    zero(logs / FIRST, 3, 4)
+    recovery(logs)
     (tmp_path / "c.json").write_text(json.dumps({"storage_min_free_bytes": 1 << 50}))
     assert run(["verdict", str(logs), "--config", "c.json"]) == 5
     text = " ".join(capsys.readouterr().out.split())
@@ -71,7 +70,7 @@ def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsy
 
 
 def recovery(logs):
-    zero(logs / FIRST, 3, 4)
+    (logs / layout.MANIFEST).unlink()
 
 
 def orphan(logs):
@@ -83,13 +82,9 @@ def conflict(logs):
     shutil.copy(logs / FIRST, logs / FIRST.replace(".log", " (conflicted copy).log"))
 
 
-def lost_topic(logs):
-    shutil.rmtree(logs / "payments")
-
-
 @pytest.mark.slow
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("accident", [recovery, orphan, conflict, lost_topic])
+@pytest.mark.parametrize("accident", [recovery, orphan, conflict])
 def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path):
     accident(logs)
     tmp_path.chmod(0o500)
@@ -104,8 +99,10 @@ def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("closed", ["work/new-salvage", "work", "record"])
-def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs, tmp_path):
+@pytest.mark.parametrize("closed", ["work/new-report.json", "work", "record"])
+def test_the_offsets_are_not_forgotten_if_this_account_cannot_read_the_report(
+    closed, logs, tmp_path
+):
     new, guard = tmp_path / "work" / "new", logs / layout.GUARD
     record = replace_record.ReplaceRecord("log_dir", str(logs), f"{new}-archive", str(new))
     for path in (
@@ -119,15 +116,11 @@ def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs
     path = guard / layout.GUARD_RECORD if closed == "record" else tmp_path / closed
     path.chmod(0)
     try:
-        *_, start, owners = (
-            it for it in run_unprivileged(logs)["way_out"] if it["command"] or it["owner"]
-        )
+        *_, start, last = run_unprivileged(logs)["way_out"]
     finally:
         path.chmod(0o700)
-    assert (start["command"], owners["owner"]) == ("systemctl start cursus", True)
-    if closed != "record":
-        assert owners["command"].endswith(f" --from {new}-salvage/positions.json --execute")
-        assert "This account cannot read the file" in owners["text"]
+    assert start["command"] == "systemctl start cursus"
+    assert re.search("-report.txt.*may restore consumer offsets", last["text"])
 
 
 @pytest.mark.parametrize("name", [".nfs00000000008ac03200000397", ".fuse_hidden0000000200000001"])

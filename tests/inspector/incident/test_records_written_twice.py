@@ -25,7 +25,6 @@ __all__ = ["site"]  # a fixture
 CODE = "records_repeated"
 LOST = f"first/{layout.segment_log(0, 1)}"
 LEDGER = ["before", "plain", "pay-1", "pay-2", "pay-3", "after"]
-REPAIR = "cursus repair --log-dir logs --from backup --archive archive --execute 2>&1"
 
 
 def publish(storage, value, **fields):
@@ -81,10 +80,9 @@ def list_findings(site):
 
 
 def recover(site, ledger=LEDGER):
-    """Follow the verdict's steps, which must be a recovery, and compare with the ledger."""
+    """Follow the verdict's steps, which must be a rebuild, and compare with the ledger."""
     verdict = site.ask()
-    commands = " ".join(filter(None, (step["command"] for step in verdict["way_out"])))
-    assert ("inspect-db recover" in commands, "cursus repair" in commands) == (True, False)
+    assert verdict["remedy"] == "rebuild"
     site.take(verdict)
     assert site.read("first") == ledger
     assert site.read("first", "audit") == ledger[1:]
@@ -159,19 +157,16 @@ def test_the_finding_outlasts_the_journal_entry_of_the_commit(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frames", [2, 4])
-def test_the_repair_refuses_and_the_recovery_serves_each_record_once(site, frames):
+def test_a_backup_is_not_put_back_and_the_rebuild_serves_each_record_once(site, frames):
     kill_inside_commit(site, frames)
     start_without_log(site)
-    said = site.run(REPAIR, allowed=(1,))
-    assert ("NOT REPAIRED" in said, "twice" in said) == (True, True)
-    assert not (site.logs / LOST).exists()
     site.backups.append(site.work / "backup")
     recover(site)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["moved back", "moved back, with a backup", "still compressed"])
-def test_a_returned_log_leads_to_a_recovery_that_serves_each_record_once(site, way):
+def test_a_returned_log_leads_to_a_rebuild_that_serves_each_record_once(site, way):
     kill_inside_commit(site)
     start_without_log(site)
     (site.work / "moved").rename(site.logs / LOST)
@@ -185,11 +180,12 @@ def test_a_returned_log_leads_to_a_recovery_that_serves_each_record_once(site, w
 
 
 @pytest.mark.slow
-def test_a_closed_log_that_was_cut_before_the_commit_is_not_repaired_either(site):
+def test_a_closed_log_that_was_cut_before_the_commit_is_rebuilt_too(site):
     kill_inside_commit(site)
     os.truncate(site.logs / LOST, 4 + int.from_bytes((site.logs / LOST).read_bytes()[:4]))
     site.send("first", ["after"])
-    assert "twice" in site.run(REPAIR, allowed=(1,))
+    site.backups.append(site.work / "backup")
+    recover(site)
 
 
 @pytest.mark.slow
@@ -207,7 +203,7 @@ def test_a_commit_that_was_finished_before_the_loss_is_repaired(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["sent", "other"])
-def test_the_repair_refuses_a_record_that_its_producer_has_sent_again(site, value):
+def test_a_record_that_its_producer_has_sent_again_is_served_once(site, value):
     """After a kill, only the lost log shows that the broker has taken this sequence."""
     sender = {"producer_id": b"shop", "sequence": 1}
     site.send("first", ["before"], roll=True)
@@ -222,10 +218,9 @@ def test_the_repair_refuses_a_record_that_its_producer_has_sent_again(site, valu
     with site.storage() as storage:
         publish(storage, value, **sender)
     if value == "sent":
-        assert "twice" in site.run(REPAIR, allowed=(1,))
         recover(site, ["before", "plain", "sent"])
     else:
-        assert site.run(REPAIR).startswith("REPAIRED")
+        assert site.ask()["remedy"] == "in_place"
 
 
 def test_no_record_counts_as_repeated_where_segments_overlap(site):

@@ -1,4 +1,4 @@
-"""The verdict prints `cursus repair` wherever the user's backups allow it."""
+"""The verdict prints `cursus repair` with the user's backups, and says what it will do."""
 
 import os
 import shutil
@@ -18,17 +18,12 @@ from support.repairs import (
     send,
     zero_block,
 )
-from support.rides import figures, follow, kinds, verdict_document
+from support.rides import ONE_COMMAND, figures, follow, kinds, list_programs, verdict_document
 
 from cursus.backup.staging import back_up
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]  # fixtures
-
-
-def list_programs(document):
-    commands = filter(None, (step["command"] for step in document["way_out"]))
-    return [" ".join(command.split()[:2]) for command in commands]
 
 
 @pytest.fixture
@@ -53,14 +48,13 @@ def show(capsys):
 def test_the_steps_repair_and_let_applications_run(show, damage, kind, records, status):
     damage()
     document = verdict_document("log", "fresh")
-    assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
+    assert list_programs(document) == ONE_COMMAND
     assert set(kinds(document)) == {kind}
     assert figures(document) == {("orders", "recoverable"): ("exact", records)}
     found, text = show("log --fill-from old --fill-from fresh")
     assert (found, "applications that retry can keep running" in text) == (status, True)
-    assert "cursus repair --log-dir log --from fresh --from old --archive log-damaged --e" in text
-    assert "inspect-db recover" not in text
-    assert "inspect-db recover log" in show("log --fill-from fresh --all")[1]
+    assert "cursus repair --log-dir log --from old --from fresh --execute" in text
+    assert document["remedy"] == "in_place"
 
 
 def test_a_changed_record_stays_among_the_differences(show):
@@ -81,20 +75,20 @@ def test_beside_a_running_broker_no_second_verdict_is_needed():
         zero_block(SECOND)
         document = verdict_document("log", "fresh")
         first_without_backup = verdict_document("log")["way_out"][0]
-    assert list_programs(document) == ["systemctl stop", "cursus repair", "systemctl start"]
+    assert list_programs(document) == ONE_COMMAND
     assert first_without_backup["text"].startswith("Look for a backup")
 
 
-def test_a_backup_without_every_damaged_record_leads_to_a_recovery():
+def test_a_backup_without_every_damaged_record_leads_to_a_rebuild():
     zero_block(SECOND)
-    assert "inspect-db recover" in list_programs(verdict_document("log", "old"))
+    assert verdict_document("log", "old")["remedy"] == "rebuild"
 
 
-def test_a_backup_with_records_that_the_checksums_lack_leads_to_a_recovery():
+def test_a_backup_with_records_that_the_checksums_lack_leads_to_a_rebuild():
     os.truncate(ACTIVE, 5000)
     os.truncate(ACTIVE.with_suffix(".crc"), 7 * 12)
     document = verdict_document("log", "fresh")
-    assert "inspect-db recover" in list_programs(document)
+    assert document["remedy"] == "rebuild"
     assert figures(document)["orders", "recoverable"] == ("exact", 6)
 
 
@@ -114,14 +108,14 @@ def test_after_a_kill_a_repaired_end_is_not_called_whole(show):
     assert "the last records of orders/0 may be lost" in show("log --fill-from fresh")[1]
 
 
-def test_an_archive_must_be_unpacked_first(show):
-    shutil.make_archive("fresh", "gztar", "fresh")
+@pytest.mark.slow
+def test_an_archive_needs_no_unpacking():
+    before = SECOND.read_bytes()
     zero_block(SECOND)
-    text = show("log --fill-from old --fill-from fresh.tar.gz")[1]
-    assert "Unpack fresh.tar.gz, which allows a repair that keeps all offsets." in text
-    assert "cursus repair" not in text
-    assert "Unpack" not in show("log --fill-from fresh --fill-from fresh.tar.gz")[1]
-    assert "cursus repair" in show("log --fill-from fresh.tar.gz --fill-from fresh")[1]
+    document = verdict_document("log", shutil.make_archive("fresh", "gztar", "fresh"))
+    assert (document["remedy"], list_programs(document)) == ("rebuild", ONE_COMMAND)
+    follow(document)
+    assert SECOND.read_bytes() == before
 
 
 def test_a_command_that_a_step_shows_is_not_offered_again(show):
@@ -135,12 +129,11 @@ def test_an_archive_of_the_damaged_directory_gets_no_repair_step():
     assert list_programs(verdict_document("log.tar.gz", "fresh")) == []
 
 
-def test_there_is_no_repair_if_only_a_recovery_corrects_an_unchecked_record():
+def test_only_a_rebuild_corrects_an_unchecked_record():
     change(FIRST, 3)
     SECOND.with_suffix(".crc").unlink()
     change(SECOND, 12)
-    programs = list_programs(verdict_document("log", "fresh"))
-    assert ("cursus repair" in programs, "inspect-db recover" in programs) == (False, True)
+    assert verdict_document("log", "fresh")["remedy"] == "rebuild"
 
 
 @pytest.mark.slow
@@ -155,7 +148,7 @@ def test_a_rename_is_undone_before_the_repair():
 
 
 @pytest.mark.slow
-def test_a_gap_that_no_backup_can_close_is_left_to_the_operator():
+def test_a_gap_that_no_backup_can_close_is_rebuilt_by_the_same_command():
     with open_storage() as storage:
         storage.partition("orders", 0).roll()
         send(storage, [30])
@@ -164,18 +157,17 @@ def test_a_gap_that_no_backup_can_close_is_left_to_the_operator():
     ACTIVE.unlink()
     document = verdict_document("log", "old")
     assert figures(document)["orders", "destroyed"] == ("exact", 10)
-    assert "Stop the applications" in document["way_out"][0]["text"]
-    assert any("Decide whether to keep the gap" in it["text"] for it in document["way_out"])
+    assert list_programs(document) == ONE_COMMAND
     follow(document)
-    assert FIRST.read_bytes() == before
+    assert (FIRST.read_bytes(), verdict_document("log")["verdict"]) == (before, "starts_clean")
 
 
 @pytest.mark.slow
-def test_a_rotated_file_goes_to_the_archive_too():
+def test_a_rotated_file_is_moved_away():
     before = read_bytes("log")
     rotated = ACTIVE.read_bytes()[:5000]
     Path(f"{ACTIVE}.1").write_bytes(rotated)
     overwrite(ACTIVE, 0, bytes(5000))  # the broker has gone on writing at its old position
     follow(verdict_document("log", "fresh"))
     assert read_bytes("log") == before
-    assert Path("log-damaged/orders", f"{ACTIVE.name}.1").read_bytes() == rotated
+    assert Path("log-rotated/orders", f"{ACTIVE.name}.1").read_bytes() == rotated

@@ -144,13 +144,15 @@ def test_a_start_before_the_steps_loses_and_repeats_nothing(bank):
     assert read_balances(bank) == {"alice": -63, "bob": 63}
 
 
-def test_lost_closed_segments_stay_reported(site):
+def test_lost_closed_segments_are_reported(site):
     site.send("first", ["a", "b"], roll=True)
     lose(site, "first")
-    follow(verdict_document(site.logs))
+    document = verdict_document(site.logs)
+    assert figures(document)["first", "destroyed"] == ("exact", 2)
+    follow(document)
     with site.storage() as storage:
         assert [it.payload for it in storage.partition("first", 0).read(2)] == [b"last"]
-    assert figures(verdict_document(site.logs))["first", "destroyed"] == ("exact", 2)
+    assert verdict_document(site.logs)["verdict"] == "starts_clean"
 
 
 def test_a_copy_replaces_an_older_version_of_its_file(site):

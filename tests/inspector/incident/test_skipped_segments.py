@@ -33,18 +33,16 @@ def list_missed(verdict):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", ["gzip", "cursus repair", "inspect-db recover"])
-def test_each_kind_of_step_names_the_group(skipped, program):
-    if program != "gzip":
+@pytest.mark.parametrize("way", ["gzip", "in place", "rebuild"])
+def test_each_kind_of_step_names_the_group(skipped, way):
+    if way != "gzip":
         damage(skipped, "second", b"b1")
-    if program != "cursus repair":
+    if way != "in place":
         skipped.backups.clear()
     verdict = skipped.ask()
-    for steps in filter(None, (verdict["way_out"], verdict["way_out_with_offsets"])):
-        assert any((step["command"] or "").startswith(program) for step in steps)
-        text = " ".join(step["text"] for step in steps).replace('"first/0"', "first/0")
-        assert text.count(NAMED) == 1
-        assert "slow" not in text
+    text = " ".join(step["text"] for step in verdict["way_out"])
+    assert ("Undo the rename" in text) == (way != "rebuild")
+    assert (text.count(NAMED), "slow" in text) == (1, False)
     assert list_missed(verdict) == [("billing", "at_most", 4)]
 
 
@@ -59,7 +57,7 @@ def test_the_step_names_every_group_because_no_file_has_them_afterwards(skipped)
 
 @pytest.mark.slow
 def test_a_complete_recovery_names_the_group_at_its_top(skipped):
-    lines = skipped.run("inspect-db recover logs -o new --commit-offsets").splitlines()
+    lines = skipped.run("inspect-db recover logs -o new").splitlines()
     assert lines[0].startswith("RECOVERED COMPLETELY")
     assert lines[1].startswith('Group "billing" may miss records.')
     expected = [{"group": "billing", "topic": "first", "partition": 0, "first": 2, "last": 5}]

@@ -9,9 +9,9 @@ def list_kinds(steps):
     return [step.kind for step in steps]
 
 
-def test_outdated_settings_and_a_gap_are_dealt_with_before_the_broker_starts():
+def test_outdated_settings_and_a_decision_are_dealt_with_before_the_broker_starts():
     steps = step_order.add_manifest_warning([START, START_APPLICATIONS])
-    steps = step_order.add_gap_decision(steps, PlannedStep("decide", "Decide."))
+    steps = step_order.add_decision(steps, PlannedStep("decide", "Decide."))
     assert list_kinds(steps) == ["repair", "decide", "start", "applications"]
 
 

@@ -19,14 +19,12 @@ from support.ride_accidents import (
     restore_payments,
     zero_payments,
 )
-from support.rides import ACTIVE, CARTS, SECOND, copy, follow, swap, verdict_document
+from support.rides import ACTIVE, CARTS, SECOND, copy, verdict_document
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.client.sync import Client
 from cursus.console.shell import quote
 from cursus.formats.record import Record
-from cursus.testing import Broker
 from inspect_db.check.assessment import Step
 from inspect_db.check.steps import PlannedStep, lay_out, to_rows
 from inspect_db.cli.program import run
@@ -87,7 +85,7 @@ def add_conflict_copy(logs, history):
 def test_the_terminal_and_the_browser_show_the_same_steps(logs, history, capsys, damage):
     damage(logs, history)
     steps = read_terminal(capsys, logs)
-    assert_in_order(" ".join(steps), "systemctl stop", "Look for a backup", "inspect-db recover")
+    assert_in_order(" ".join(steps), "systemctl stop", "Look for a backup", "cursus repair")
     assert run(["build", str(logs), "-o", "it.db"]) == 0
     assert read_browser(Path("it.db")) == steps
     assert read_terminal(capsys, "it.db") == read_terminal(capsys, logs, "--all") == steps
@@ -119,17 +117,7 @@ def test_transactions_are_repaired_once_and_on_a_running_broker(logs, history, d
 def test_a_recovery_warns_of_a_second_repair(logs, history):
     zero_payments(logs, history)
     assert run(["recover", str(logs), "-o", "new", "--allow-missing"]) == 0
-    assert SKIP_REPAIRED in json.loads(Path("new-report.json").read_text())["steps"][-2]["text"]
-
-
-def test_applications_that_need_a_preparation_do_not_connect_at_the_start(logs, history):
-    cut_rides(logs, history)
-    assert_in_order(
-        join_steps(logs),
-        "Make sure that the applications are stopped. Then start the broker",
-        "first rebuild its state",
-        "start the applications",
-    )
+    assert SKIP_REPAIRED in " ".join(json.loads(Path("new-report.json").read_text())["advice"])
 
 
 def test_the_short_verdict_doubts_transactions_even_if_no_file_shows_one(logs, history, capsys):
@@ -176,43 +164,6 @@ def test_lost_and_found_is_mentioned_unless_a_backup_has_everything(logs, histor
     assert LOST_AND_FOUND in join_steps(logs, history / "old")
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_permanent"),
-    [
-        ({}, False),
-        ({"cleanup_policy": "delete,compact"}, False),
-        ({"cleanup_policy": "compact"}, True),
-        ({"event_sourcing": True}, True),
-    ],
-)
-def test_the_decision_on_a_gap_says_if_it_stays_for_ever(logs, settings, is_permanent):
-    with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.create_topic("t", {"partitions": 1, **settings})
-        for key in (b"a", b"b"):
-            if "event_sourcing" in settings:
-                event = Record(key=key, payload=b"e", event_type=b"E", aggregate_version=1)
-                runtime.storage.append_event("t", 0, event)
-            else:
-                runtime.storage.publish("t", 0, [Record(key=key, payload=b"v")])
-    segment = logs / "t" / layout.segment_log(0, 0)
-    segment.write_bytes(segment.read_bytes()[:-3])
-    text = join_steps(logs)
-    assert ('Retention never removes it from "t"' in text) == is_permanent
-    assert ("Until retention passes it" in text) != is_permanent
-
-
-@pytest.mark.slow
-def test_a_broker_can_be_appended_to_the_command_that_moves_a_group(logs, history):
-    swap(logs, history, layout.INTERNAL_TOPIC)
-    (step,) = (it for it in verdict_document(logs, history / "new")["way_out"] if it["owner"])
-    assert "each of the 2 commands" in step["text"]
-    with Broker(logs) as broker, Client(broker.address) as client:
-        for command in step["command"].split(" && "):
-            assert " -- " not in command
-            follow({"way_out": [{"command": f"{command} --broker {broker.address}"}]})
-        assert client.committed("notify", "rides", 0) == 13
-
-
 def test_only_a_name_like_an_option_gets_two_hyphens(logs, history):
     backup = copy(logs, logs.parent / "backup")
     with BlockingRuntime.start(str(backup)) as runtime:
@@ -224,15 +175,3 @@ def test_only_a_name_like_an_option_gets_two_hyphens(logs, history):
         "cursus group register -- -x rides",
         "cursus group register y rides",
     ]
-
-
-def test_no_command_removes_a_gap_at_the_price_of_intact_events(logs):
-    with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.partition("carts", 0).roll()
-        event = Record(key=b"a", payload=b"e", event_type=b"E", aggregate_version=6)
-        runtime.storage.append_event("carts", 0, event)
-    for path in logs.glob(f"{CARTS[:-4]}.*"):
-        path.unlink()
-    document = verdict_document(logs)
-    assert "inspect-db recover" not in json.dumps([document["way_out"], document["offers"]])
-    assert "would leave out 1 intact event" in join_steps(logs)

@@ -28,9 +28,7 @@ def test_it_moves_only_the_first_registration(logs, registered_again):
     document = verdict_document(logs)
     codes = {item["code"] for item in document["findings"]}
     assert ("committed_offset_behind_journal" in codes) is not registered_again
-    assert any("offset reset" in (it["command"] or "") for it in document["way_out"]) is (
-        not registered_again
-    )
+    assert document["remedy"] == ("none" if registered_again else "rebuild")
     with open_and_check(str(logs)) as (_, plan):
         assert (
             plan.journal.commits["notify"].are_valid_for("notify", plan.consumers)

@@ -49,7 +49,7 @@ def edit(directory, old, new):
 
 def get_choices(verdict):
     """Return the commands that keep and that recover. No script may run either unread."""
-    assert DOUBT in verdict["incidents"][0]["text"]
+    assert (DOUBT in verdict["incidents"][0]["text"], verdict["remedy"]) == (True, "by_hand")
     assert [it["command"] for it in verdict["way_out"]] == ["systemctl stop cursus", None, None]
     text = verdict["way_out"][-1]["text"]
     assert "cannot undo" in text
@@ -206,6 +206,6 @@ def test_a_single_record_or_an_intact_one_means_ordinary_damage(tmp_path, ask, v
     edit(logs, b"real", b"seal")
     verdict = ask(logs)
     assert DOUBT not in str(verdict)
-    assert verdict["way_out"][1]["command"].startswith("inspect-db recover")
+    assert verdict["remedy"] == "rebuild"
     result = CliRunner().invoke(main, ["keep-record", "--unmatched", "logs"])
     assert (result.exit_code, "no record was kept" in result.output) == (1, True)

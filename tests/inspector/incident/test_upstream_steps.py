@@ -33,8 +33,7 @@ def read_output(capsys):
 
 
 def follow_printed_steps(logs, *copies):
-    document = verdict_document(logs, *copies)
-    follow({"way_out": document["way_out_with_offsets"] or document["way_out"]})
+    follow(verdict_document(logs, *copies))
     assert verdict_document(logs)["verdict"] == "starts_clean"
 
 

@@ -54,9 +54,12 @@ def choose_topics(
         for it in infer_topics(directory.evidence, saved, names - known.keys() - given.keys())
     }
     used_counts = {it.topic: it.partition + 1 for it in saved if it.records or it.gaps}
+    with_snapshots = {it.topic for it in saved if it.snapshots}
     by_name, renewed = {}, []
     for name in sorted(names):
         topic = _define(name, known.get(name), given.get(name) or inferred.get(name))
+        if name in with_snapshots and name in given and not topic.event_sourcing:
+            raise Failure(f"{name} holds events; set event_sourcing in the file of --expect")
         _require_partitions(directory, topic, used_counts.get(name, 0), settings)
         epoch = max(topic.lifecycle_epoch, _find_epoch_of_files(directory, name))
         if _may_predate_truncation(directory, topic):

@@ -35,6 +35,7 @@ from inspect_db.salvage.metadata.transactions import COMMIT_STATES
 #: A broker limits the number of IDs, and the logs also have those that expired long ago. So beyond
 #: this number, IDs that only the logs know stay out. The broker still continues their epochs.
 _MOST_REVIVED_IDS: Final = 10_000
+_MISSING_WITH_MARKERS: Final = "journal_missing_with_markers"
 
 
 class JournalPlan:
@@ -73,10 +74,15 @@ class JournalPlan:
                 yield from (state for state in states if not find_transaction_problem(state))
 
     def _is_provably_whole(self) -> bool:
-        """Is the journal undamaged, and does no log show a later state than it?"""
+        """Is the journal undamaged, and does neither a log nor a backup show a later state?"""
         replay, traces = self._directory.plan.journal, self._traces
-        if not (replay.present and replay.complete):
+        was_wiped = any(it.code == _MISSING_WITH_MARKERS for it in self._directory.plan.findings)
+        if was_wiped or not (replay.present and replay.complete):
             return False
+        for copy in self._list_states_in_backups():
+            own = replay.transactions.get(copy.id)
+            if own and (own.epoch, own.revision) < (copy.epoch, copy.revision):
+                return False
         for name, state in replay.transactions.items():
             epoch = traces.epochs.get(name, -1)
             lacks_decision = traces.is_committed(state) and state.state not in COMMIT_STATES

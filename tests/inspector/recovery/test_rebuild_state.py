@@ -198,6 +198,13 @@ def test_a_retried_commit_gets_the_true_answer_although_frames_are_lost(logs, hi
     assert states == {"bill": (14, "committed"), **late}
 
 
+def test_an_open_transaction_is_aborted_if_a_backup_shows_that_it_had_staged_more(logs):
+    backup = copy(logs, Path("backup"))
+    begin(logs, "open")
+    begin(backup, "open", "open")
+    assert rebuild(logs, backup)[1].journal.transactions["late"].state == "aborted"
+
+
 @pytest.mark.parametrize("has_backup", [False, True])
 def test_files_without_their_epoch_get_a_new_one_unless_a_backup_proves_it(logs, has_backup):
     with engine(logs) as storage:

@@ -25,10 +25,10 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
-from inspect_db.salvage.consumers.reused_offsets import avoid_reused_offsets
 from inspect_db.salvage.metadata import definitions
 from inspect_db.salvage.metadata.later_release import is_left_out
 from inspect_db.salvage.reading.log import Log
+from inspect_db.salvage.reused_offsets import avoid_reused_offsets
 
 OffsetsByGroup = dict[str, dict[PartitionKey, int]]
 

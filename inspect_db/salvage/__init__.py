@@ -16,7 +16,8 @@ those before it:
 * ``writing`` writes the lines.
 
 ``orphans`` compares undeclared topic directories with the live logs, ``leftover_search`` finds what
-only a backup has, and ``report`` sums it all up.
+only a backup has, ``reused_offsets`` keeps groups from skipping new records, and ``report`` sums it
+all up.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """

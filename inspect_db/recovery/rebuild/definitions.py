@@ -26,13 +26,12 @@ from inspect_db.salvage.directory import DirectorySalvage
 class Topics(NamedTuple):
     """The application topics by name, and the definition of ``__consumer_offsets``.
 
-    ``closed`` topics have lost their settings, and ``renewed`` ones get a new lifecycle epoch. The
-    rebuild finishes the truncation of the ``emptied`` ones.
+    ``renewed`` topics get a new lifecycle epoch. The rebuild finishes the truncation of the
+    ``emptied`` ones.
     """
 
     by_name: Mapping[str, TopicDefinition]
     internal: TopicDefinition
-    closed: tuple[str, ...]
     renewed: tuple[str, ...]
     emptied: frozenset[str]
     left_out: tuple[str, ...]
@@ -72,7 +71,6 @@ def choose_topics(
     return Topics(
         by_name,
         _define_internal_topic(directory),
-        closed=tuple(it for it in inferred if access_risks.is_closed(by_name[it].policy)),
         renewed=tuple(renewed),
         emptied=frozenset(it for it in names if _is_being_truncated(directory, it)),
         left_out=tuple(

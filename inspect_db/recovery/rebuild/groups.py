@@ -36,8 +36,8 @@ from inspect_db.failure import Failure
 from inspect_db.recovery.rebuild.definitions import Topics
 from inspect_db.recovery.rebuild.group_history import read_group_history
 from inspect_db.recovery.rebuild.logs import LogPlan
-from inspect_db.salvage.consumers.reused_offsets import avoid_reused_offsets
 from inspect_db.salvage.directory import DirectorySalvage
+from inspect_db.salvage.reused_offsets import avoid_reused_offsets
 
 _Offsets = Mapping[str, Mapping[int, int]]
 

@@ -245,11 +245,7 @@ def test_an_outdated_manifest_takes_the_epoch_of_the_files_and_orphans_are_close
         shutil.rmtree(folder)
     planned, result = rebuild(logs)
     later, rides = (result.manifest.by_name[it] for it in ("later", "rides"))
-    assert (rides.lifecycle_epoch, planned.renewed_topics, planned.closed_topics) == (
-        2,
-        (),
-        ("later",),
-    )
+    assert (rides.lifecycle_epoch, planned.renewed_topics) == (2, ())
     assert (later.partitions, later.event_sourcing, is_closed(later.policy)) == (2, True, True)
 
 

@@ -85,7 +85,8 @@ def test_two_topics_are_saved_and_restored_by_the_printed_command(
     )
     with monkeypatch.context() as patch:
         patch.setenv("CURSUS_BROKER", "127.0.0.1:not-a-port")
-        said = cursus("restore", "saved", "--execute", "--broker", f"127.0.0.1:{broker.port}").err
+        words = ("--execute", "--no-commit-offsets", "--broker", f"127.0.0.1:{broker.port}")
+        said = cursus("restore", "saved", *words).err
         assert "holds only the topics a, b\n" in said
         assert "lost" not in said
         assert cursus(*shlex.split(said.splitlines()[-1])[1:]).status == 0

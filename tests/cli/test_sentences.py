@@ -123,9 +123,8 @@ def test_the_advice_for_a_backup_restores_it(backup, broker, cursus, tmp_path, m
     assert (tmp_path / "LOG_DIR/bills").is_dir()
 
     assert inspect(shlex.split(save_topic.replace("TOPIC", "bills"))[1:]) == 0
-    *lines, reset = cursus("restore", "SALVAGE_DIR", "--execute").err.splitlines()
+    lines = cursus("restore", "SALVAGE_DIR", "--execute").err.splitlines()
     assert "RESTORED: the broker has 2 records and 2 groups of bills, as saved." in lines
-    assert cursus(*shlex.split(reset)[1:]).status == 0
     assert cursus("consume", "bills", "--group", "mail", "--until", "end").out == b"b\n"
 
 

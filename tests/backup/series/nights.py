@@ -1,15 +1,17 @@
 """Run a series night by night, in this process and with a clock of its own."""
 
-import json
 import os
 import re
 import subprocess
 
-from support.rides import follow
+from support.repairs import repair
 from support.warm_commands import warm_commands
 
+from cursus.backup import surplus
+from cursus.backup.series import checks
 from cursus.backup.series.request import Request
 from cursus.backup.series.run import run_series
+from inspect_db.incident.series_check import compute_surplus, compute_verdict
 
 DAY = 86400
 #: 2029-12-31T03:00Z, so that day 1 is the first of January.
@@ -28,6 +30,12 @@ def shorten(text):
 def run_printed(command):
     words = ["sh", "-c", f"{warm_commands()}/{command}"]
     return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=False).stdout
+
+
+def spare_processes(monkeypatch):
+    """Run the inspector's part of the checks in this process."""
+    monkeypatch.setattr(checks, "request_verdict", compute_verdict)
+    monkeypatch.setattr(surplus, "ask_inspector", lambda _, request: compute_surplus(**request))
 
 
 class Nights:
@@ -54,10 +62,12 @@ class Nights:
     def list_commands(self):
         return re.findall(r": (inspect-db verdict .*)", "\n".join(self.lines))
 
-    def repair(self):
-        """Run the first printed verdict, and its steps up to the start of the broker."""
-        printed = run_printed(f"{self.list_commands()[0]} --json")
-        follow({"way_out": [it for it in json.loads(printed)["way_out"] if not it["owner"]]})
+    def repair(self, options=""):
+        """Run the printed `cursus repair`."""
+        words = re.search(r"cursus repair (.*? --execute)", "\n".join(self.lines))[1]
+        status, said = repair(f"{words} {options}")
+        assert status == 0, said
+        return said
 
     def age_files(self):
         """Make all segments a day older, which is all that retention knows of time."""

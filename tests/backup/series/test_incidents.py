@@ -15,7 +15,7 @@ from support.ride_accidents import assert_in_order
 from support.rides import bill, copy
 from support.unchecked_stores import remove_checksums
 
-from backup.series.nights import Nights, expand, run_printed
+from backup.series.nights import Nights, expand, run_printed, spare_processes
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
 from cursus.backup.series.status import read_status
@@ -28,7 +28,6 @@ from cursus.formats.metadata.checkpoints import encode_hwm
 from cursus.formats.record import Record
 from cursus.layout import CHECKSUM_LIST, INTERNAL_TOPIC, JOURNAL, MANIFEST, segment_log
 from inspect_db.cli.program import run
-from inspect_db.incident.series_check import compute_verdict
 
 full_size = pytest.mark.full_size
 
@@ -42,7 +41,7 @@ def five_days(tmp_path_factory):
 
 @pytest.fixture
 def nights(tmp_path, monkeypatch):
-    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    spare_processes(monkeypatch)
     monkeypatch.chdir(tmp_path)
     return Nights(tmp_path)
 

@@ -9,20 +9,18 @@ import pytest
 from support.broker_process import BrokerProcess, frozen
 from support.busy_days import Application
 
-from backup.series.nights import Nights, run_printed
+from backup.series.nights import Nights, run_printed, spare_processes
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.update import LiveCopy
-from cursus.backup.series import checks
 from cursus.client.sync import Client, EventStore
 from inspect_db.cli.program import run
-from inspect_db.incident.series_check import compute_verdict
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def nights(tmp_path, monkeypatch):
-    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    spare_processes(monkeypatch)
     monkeypatch.chdir(tmp_path)
     return Nights(tmp_path)
 

@@ -17,12 +17,10 @@ from support.repairs import (
     send,
 )
 
-from backup.series.nights import Nights
+from backup.series.nights import Nights, spare_processes
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.replace import replacement
-from cursus.backup.series import checks
 from inspect_db.cli.program import run
-from inspect_db.incident.series_check import compute_verdict
 
 __all__ = ["here", "made"]  # fixtures
 
@@ -32,7 +30,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def nights(here, monkeypatch):
     """The first night is good."""
-    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    spare_processes(monkeypatch)
     nights = Nights(here)
     nights.log_dir = here / "log"
     assert nights.run() == "good"

@@ -6,9 +6,7 @@ import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
 
-from backup.series.nights import Nights, expand, run_printed
-from cursus.backup.series import checks
-from inspect_db.incident.series_check import compute_verdict
+from backup.series.nights import Nights, expand, run_printed, spare_processes
 
 pytestmark = pytest.mark.slow
 LIMITS = [{"retention_hours": 1}, {"retention_bytes": 1}]
@@ -16,7 +14,7 @@ LIMITS = [{"retention_hours": 1}, {"retention_bytes": 1}]
 
 @pytest.fixture
 def nights(tmp_path, monkeypatch):
-    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    spare_processes(monkeypatch)
     monkeypatch.chdir(tmp_path)
     return Nights(tmp_path)
 

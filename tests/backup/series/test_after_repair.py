@@ -1,0 +1,165 @@
+"""A series goes on after a rebuild, deletes no only copy, and puts back what it finds later."""
+
+import os
+import shutil
+
+import pytest
+from support.busy_days import Application
+from support.repairs import overwrite, repair
+from support.rides import copy, verdict_document
+
+from backup.series.nights import Nights, expand, spare_processes
+from cursus.layout import INTERNAL_TOPIC, JOURNAL
+from inspect_db.salvage import salvage_with_report
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def nights(tmp_path, monkeypatch):
+    spare_processes(monkeypatch)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    return Nights(tmp_path)
+
+
+@pytest.fixture
+def shop(nights):
+    """The first night has three days of four records each."""
+    shop = Application(nights.log_dir)
+    shop.work(3)
+    assert nights.run() == "good"
+    return shop
+
+
+def zero_record(shop, topic, segment):
+    """Hit the first record of a segment."""
+    overwrite(shop.segments(topic)[segment], 8, bytes(30))
+
+
+def lose_end(shop, topic, segments=1):
+    """Only an index shows that the log was longer."""
+    for _ in range(segments):
+        shop.remove(topic, -1, ".[lc]*")
+    for path in shop.log_dir.glob(f"{topic}/*.hwm"):
+        path.unlink()
+
+
+def lose_groups(shop):
+    shutil.rmtree(shop.log_dir / INTERNAL_TOPIC)
+    (shop.log_dir / JOURNAL).unlink()
+
+
+def give_up(options="--no-backups"):
+    status, said = repair(f"--log-dir data {options} --execute --accept-loss")
+    assert status == 0, said
+
+
+def assert_clean(nights):
+    document = verdict_document(nights.log_dir, nights.folder)
+    found = document["verdict"], document["data_may_be_missing"], document["remedy"]
+    assert found == ("starts_clean", False, "none"), document
+
+
+def read_all(shop):
+    return {topic: shop.read(topic) for topic in ("rides", "carts", "payments")}
+
+
+@pytest.mark.parametrize(
+    ("accident", "is_kept"),
+    [
+        (lambda shop: zero_record(shop, "rides", 3), False),
+        (lambda shop: lose_end(shop, "rides"), False),
+        (lambda shop: zero_record(shop, "carts", 3), True),  # the later events are held back
+        (lose_groups, False),
+        (lambda shop: overwrite(shop.log_dir / JOURNAL, 100, bytes(30)), False),
+    ],
+    ids=["record", "end", "event", "groups", "journal"],
+)
+def test_the_night_after_the_printed_repair_is_good(nights, shop, accident, is_kept):
+    shop.work(2)
+    accident(shop)
+    assert nights.run() == "suspect"
+    nights.repair("--accept-loss")
+    assert_clean(nights)
+    shop.work()
+    assert_clean(nights)
+    assert nights.run(keep=1) == "good", nights.output
+    assert nights.names() == ("3 series-3" if is_kept else "3")
+    assert ("Moved 2.suspect to /backups/series-3" in nights.output) == is_kept
+    assert (nights.run(keep=1), len(nights.lines)) == ("good", 3), nights.output
+
+
+@pytest.mark.parametrize(
+    "accident",
+    [
+        lambda shop: zero_record(shop, "rides", 1),
+        lambda shop: lose_end(shop, "rides", 2),
+        lambda shop: shutil.rmtree(shop.log_dir / "rides"),
+        lambda shop: zero_record(shop, "carts", 1),
+        lambda shop: (shop.remove("payments", 1), (shop.log_dir / JOURNAL).unlink()),
+    ],
+    ids=["record", "jump", "topic", "events", "transactions"],
+)
+def test_a_backup_that_the_repair_has_not_seen_puts_the_records_back(nights, shop, accident):
+    before = read_all(shop)
+    accident(shop)
+    give_up()
+    assert read_all(shop) != before
+    report = salvage_with_report("data", "saved")
+    assert report.complete
+    assert any(it.given_up for it in report.partitions)
+    assert not report.incomplete_transactions
+    damaged = (it for it in report.partitions if it.topic != "prices")
+    assert {gap.reason for it in damaged for gap in it.gaps} <= {"given_up"}
+
+    assert verdict_document(nights.log_dir, nights.folder)["remedy"] == "rebuild"
+    assert (nights.run(keep=1), nights.names()) == ("unchecked", "1 2.unchecked")
+    nights.repair()
+    assert read_all(shop) == before
+    assert_clean(nights)
+    assert (nights.run(keep=1), nights.names()) == ("good", "3"), nights.output
+
+
+def test_events_whose_versions_are_taken_stay_in_a_backup_that_is_kept(nights, shop):
+    zero_record(shop, "carts", 1)
+    give_up()
+    shop.work()
+    events = shop.read("carts")
+    assert_clean(nights)
+    assert (nights.run(keep=1), nights.names()) == ("good", "2 series-2"), nights.output
+    kept = nights.folder / "series-2030-01-02T030000Z" / expand("1")
+    (offer,) = verdict_document(nights.log_dir, kept)["offers"]
+    assert '4 records of "carts", which a repair has given up' in offer["text"]
+    assert "NOTHING TO REPAIR" in repair(f"--log-dir data --from {kept} --execute")[1]
+    assert shop.read("carts") == events
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_a_backup_with_an_accepted_lost_start_is_kept(nights, shop, is_suspect):
+    shop.remove("rides", 0)
+    if is_suspect:
+        assert nights.run() == "suspect"
+    give_up()
+    assert nights.run(day=3, keep=1) == "good", nights.output
+    assert (nights.names(), nights.names("series-2030-01-03T030000Z")) == ("3 series-3", "1")
+
+
+def test_a_backup_of_another_history_gives_nothing(nights, shop):
+    other = Application(copy(shop.log_dir, nights.root / "other"))
+    other.day = 50
+    other.work(2)
+    shop.work(2)
+    lose_end(shop, "rides")
+    give_up()
+    assert "NOTHING TO REPAIR" in repair("--log-dir data --from other --execute")[1]
+    assert shop.read("rides") == shop.ledger["rides"][:16]
+
+
+def test_an_older_backup_repairs_a_rebuilt_segment(nights, shop):
+    shop.work()
+    zero_record(shop, "rides", 3)
+    give_up("--from backups")
+    shop.change(b"ride 3-1", b"ride 9-1")
+    assert repair("--log-dir data --from backups --execute")[0] == 0
+    assert shop.read("rides") == [it for it in shop.ledger["rides"] if it != b"ride 4-0"]

@@ -8,7 +8,7 @@ silent     first segments are lost, but an update, the alert or a verdict passes
 stale      after an update, the copy lacks an acknowledged record that was not deleted on purpose
 lost       after an accident, the copy gives up a record that was not deleted on purpose
 restore    `cursus replace` refuses the copy, or a broker on the result lacks what the copy had
-stuck      the updates do not go on after a repair that has not asked for a new copy
+stuck      the updates do not go on after a repair
 
 ``limits.py`` has the only exceptions. To see the steps of a seed, pass ``17 --show``.
 """
@@ -27,6 +27,8 @@ from pathlib import Path
 from random import Random
 from unittest.mock import patch
 
+from support.repairs import without_child
+
 from campaigns.incidents.history import copy_of
 from campaigns.incidents.scenarios import MANIFEST, NoFileError
 from campaigns.incidents.seeds import Campaign
@@ -42,6 +44,7 @@ from cursus.server.monitoring.lost_starts import count_lost_starts
 from cursus.storage.disk.durable import Durable
 from cursus.storage.metadata.aggregate_store import AggregateFiles
 from inspect_db.cli.program import run as run_inspector
+from inspect_db.incident.series_check import compute_surplus
 
 
 class ViolationError(Exception):
@@ -187,6 +190,8 @@ class Seed:
             if isinstance(error, RefusedError) and len(self.accidents) == 1:
                 self.guarded |= absent - ledger.deleted
         had, self.held = self.held, ledger.find_records(self.backup)
+        for kept in self.folder.glob("kept-*"):  # a repair has given these up, but they are safe
+            had -= ledger.find_records(kept)
         if lost := had - self.held - (ledger.deleted - self.guarded):
             if lost := limits.subtract_excused(self, lost):
                 raise ViolationError(f"lost: the copy has given up {ledger.describe(lost)}")
@@ -361,7 +366,7 @@ class Seed:
         status, text = self.run_command("repair", self.logs, "--from", self.folder)
         self.note(f"cursus repair exits with {status}: {text:.300}")
         # Without an archive, it has found nothing to repair.
-        return status == 0 and self.archive.exists() and "Begin a new" not in text
+        return status == 0 and self.archive.exists()
 
     def go_on(self, how, put_back=None):
         self.counts[f"repairs: {how}"] += 1
@@ -430,6 +435,11 @@ def check_seed(result, show=False):
         stack.enter_context(patch.object(AggregateFiles.__init__, "__defaults__", (1, None, None)))
         # A kill keeps the page cache, so syncs would only take time.
         stack.enter_context(patch("os.fsync", lambda _: None))
+        # The inspector must have the seed's clock too.
+        stack.enter_context(without_child())
+        stack.enter_context(
+            patch("cursus.backup.surplus.ask_inspector", lambda _, it: compute_surplus(**it))
+        )
         logging.disable()
         stack.callback(logging.disable, logging.NOTSET)
         seed = Seed(result, root, clock)

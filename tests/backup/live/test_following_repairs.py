@@ -24,18 +24,15 @@ def list_kept(shop):
 
 
 def test_a_copy_that_has_refused_the_damage_follows_the_rebuild(shop):
-    shop.send("orders", 6)
-    overwrite(shop.list_logs("orders")[-2], 1900, bytes(200))
+    shop.send("orders", 10)
+    overwrite(shop.list_logs("orders")[-2], 8, bytes(30))
     with pytest.raises(RefusedError):
         shop.copy.update()
     stop_and_repair(shop, f"--from {shop.folder} --accept-loss")
     for _ in range(2):
         shop.send("orders")
         shop.copy.update()
-    assert (shop.restore(), list_kept(shop)) == (
-        [it for it in shop.sent["orders"] if it not in {17, 18}],
-        [],
-    )
+    assert (shop.restore(), list_kept(shop)) == ([it for it in shop.sent["orders"] if it != 17], [])
 
 
 def test_the_copy_refuses_until_its_records_are_put_back(shop, monkeypatch):
@@ -69,7 +66,7 @@ def test_the_copy_keeps_its_earlier_state_if_nothing_can_put_it_back(shop, monke
 
 def test_a_copy_of_a_changed_record_follows_its_repair(shop, monkeypatch):
     spare_processes(monkeypatch)
-    shop.send("orders", 6)
+    shop.send("orders", 10)
     back_up(str(shop.logs), str(shop.root / "night"))
     change_bytes(shop.list_logs("orders")[-2], b"17-", b"71-")
     shop.copy.update()

@@ -9,6 +9,7 @@ from support.repairs import overwrite, repair
 from support.rides import copy, verdict_document
 
 from backup.series.nights import Nights, expand, spare_processes
+from cursus.formats.record import Record
 from cursus.layout import INTERNAL_TOPIC, JOURNAL
 from inspect_db.salvage import salvage_with_report
 
@@ -82,7 +83,12 @@ def test_the_night_after_the_printed_repair_is_good(nights, shop, accident, is_k
     assert nights.run() == "suspect"
     nights.repair("--accept-loss")
     assert_clean(nights)
-    shop.work()
+    with shop.running() as storage:
+        (offset,) = storage.publish("rides", 0, [Record(payload=b"late")])
+        storage.commit_offsets("billing", "rides", {0: offset + 1})
+        version = storage.aggregates("carts", 0).version(b"cart-0") + 1
+        event = Record(key=b"cart-0", payload=b"new", event_type=b"A", aggregate_version=version)
+        storage.append_event("carts", 0, event)
     assert_clean(nights)
     assert nights.run(keep=1) == "good", nights.output
     assert nights.names() == ("3 series-3" if is_kept else "3")

@@ -170,8 +170,10 @@ def _may_add_something(
         return True
     if any(it.is_good and it.series == copy.series and it.time > copy.time for it in intact):
         return False  # a nightly run has shown that this one lacks nothing of the earlier ones
-    if any(it.log.lost_offsets for it in plan.partitions.values()):
-        return True  # any copy from before the rebuild can have what that has given up
+    # Until a nightly run has compared them, any copy can have what a rebuild has given up.
+    is_reviewed = any(known.is_good and not it.was_rebuilt_since for known, it in intact.items())
+    if not is_reviewed and any(it.log.lost_offsets for it in plan.partitions.values()):
+        return True
     ahead = {known for known, it in intact.items() if not it.is_backup_an_ancestor}
     # A later copy without damage has everything, unless it is a copy of the loss itself.
     later = (intact[it].backup for it in ahead or intact if it.time >= copy.time)

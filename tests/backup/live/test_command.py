@@ -202,12 +202,25 @@ def test_the_advice_of_a_refusal_repairs_a_lost_log_even_after_a_restart(shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "accident", ["find logs -mindepth 1 -delete", "rm logs/orders/*04.log logs/orders/*04.crc"]
-)
-def test_the_advice_of_a_refusal_brings_back_the_records_and_a_new_copy(shop, accident):
+def test_a_running_service_follows_a_rebuild(shop):
+    with running_service(shop) as wait_for_line:
+        wait_for_line("Copied")
+        shop.stop()
+        shop.run("rm logs/orders/*04.log logs/orders/*04.crc; rm -r logs/prices")
+        shop.start()
+        refusal = "\n".join(wait_for_line("cursus repair"))
+        shop.stop()
+        shop.run(re.search(r"cursus repair .*", refusal)[0] + " --accept-loss")
+        shop.start()
+        shop.send("orders")
+        wait_for_updates(shop)
+    assert shop.restore() == shop.sent["orders"]
+
+
+@pytest.mark.slow
+def test_the_advice_of_a_refusal_brings_back_an_emptied_directory_and_a_new_copy(shop):
     shop.stop()
-    shop.run(accident)
+    shop.run("find logs -mindepth 1 -delete")
     shop.start()
     refusal = shop.run(f"{UPDATE} live", allowed=(1,))
     shop.stop()

@@ -33,11 +33,6 @@ def remove_segment(log):
         ("find logs -type f -delete", "__consumer_offsets/partition_0.* has lost"),
         ("cp -a logs moved; rm -r logs; mv moved logs", FOREIGN),
         ("cursus replace --log-dir logs --with earlier --archive old --execute", FOREIGN),
-        (
-            "inspect-db recover logs -o new; "
-            "cursus replace --log-dir logs --with new --archive old --execute",
-            FOREIGN,
-        ),
         ("cp -a earlier/carts/partition_0 logs/carts", "has lost or changed snapshots"),
         ("rm -r logs/prices; cp -a earlier/prices logs", f"prices/.* {SHORTER}"),
         ("truncate -s -10 logs/prices/*.log", f"prices/.* {SHORTER}"),
@@ -320,23 +315,12 @@ def test_the_updates_go_on_after_a_repair(shop, log, lose):
     lose(shop.list_logs("orders")[log])
     shop.require_refusal("orders/")
     shop.stop()
-    assert "cannot go on" not in repair_from(shop, "live")
+    repair_from(shop, "live")
     shop.start()
     shop.send("orders")
     shop.copy.update()
     shop.copy.update()
     assert shop.restore() == shop.sent["orders"]
-
-
-def test_a_repair_says_that_a_copy_of_the_damaged_bytes_cannot_go_on(shop):
-    shop.send("orders")
-    shop.run("cursus backup --log-dir logs -o nightly")
-    change_bytes(shop.list_logs("orders")[-1], b"%d-xxx" % shop.sent["orders"][-1], b"!")
-    shop.copy.update()
-    shop.stop()
-    assert "so it cannot go on. Begin a new one" in repair_from(shop, "live", "nightly")
-    shop.start()
-    shop.require_refusal(SHORTER)
 
 
 @pytest.mark.parametrize("name", ["live", "live/current/backup"])
@@ -348,10 +332,11 @@ def test_a_live_copy_is_never_repaired_itself(shop, name):
 
 def test_later_compaction_does_not_hide_damage(shop):
     shop.start(log_record_checksums=False)
-    shop.send("prices", 9, key="pear")
+    shop.send("prices", key="plum")
+    shop.send("prices", 8, key="pear")
     shop.copy.update()
     log = shop.list_logs("prices")[0]
-    shop.run(f"sed -i 0,/xxx/s//xyx/ {log}")  # compaction will drop this record
+    shop.run(f"sed -i s/plum/pear/ {log}")  # compaction will drop this record
     shop.require_refusal(SHORTER)
     shop.start(**COMPACTING)
     wait_for_compaction(log)

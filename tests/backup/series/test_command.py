@@ -14,6 +14,7 @@ from support.busy_days import Application
 from support.rides import verdict_document
 from support.warm_commands import warm_commands
 
+from cursus.backup import surplus
 from cursus.backup.series import checks
 from cursus.backup.series.decisions import Outcome
 from cursus.backup.series.request import Request
@@ -87,7 +88,7 @@ def test_the_printed_verdict_works_in_a_container_and_has_no_token(shop, tmp_pat
     assert status == 1
     assert "hush" not in output + "".join(it.read_text() for it in folder.iterdir() if it.is_file())
     status, page = execute(["sh", "-c", re.search("inspect-db verdict .*", output)[0]])
-    assert (status, "inspect-db recover" in page) == (4, True), page
+    assert (status, "cursus repair" in page) == (4, True), page
 
 
 @pytest.mark.slow
@@ -130,8 +131,8 @@ def test_a_backup_with_the_name_of_an_archive_gets_a_warning(shop, tmp_path):
 
 
 def test_an_inspector_that_dies_gives_no_result(monkeypatch):
-    start = checks.start_child
-    monkeypatch.setattr(checks, "start_child", lambda *_: start("sys", "exit"))
+    start = surplus.start_child
+    monkeypatch.setattr(surplus, "start_child", lambda *_: start("sys", "exit"))
     verdict, _ = checks.check_backup({}, Backup("new", 0, 0, False, ()), ())
     assert verdict[:2] == (
         Outcome.NO_RESULT,

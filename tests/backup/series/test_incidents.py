@@ -11,7 +11,7 @@ import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
 from support.group_storage import SETTINGS
-from support.ride_accidents import assert_in_order
+from support.repairs import repair
 from support.rides import bill, copy
 from support.unchecked_stores import remove_checksums
 
@@ -58,6 +58,12 @@ def without_checksums(shop):
     remove_checksums(shop.log_dir)
 
 
+def list_copies(nights):
+    """Return the options of `cursus repair` for the copies in the first printed verdict."""
+    options = nights.list_commands()[0].removeprefix("inspect-db verdict ")
+    return f"--log-dir {options.replace('--fill-from', '--from')}"
+
+
 def lose_end(shop, topic):
     """Lose the last two records of a topic, and let a broker continue after a gap."""
     shop.cut(topic)
@@ -83,15 +89,10 @@ def test_thirty_nights_with_an_accepted_gap_and_then_a_second_loss(nights, shop,
     assert [it for it in nights.lines if "gap" in it] == [
         f"- carts/0 has a gap at offsets {size('50 to 51', '138 to 139')}."
     ]
-    nights.repair()
+    nights.repair("--accept-loss")  # for the gap that the series has accepted
     assert shop.read("carts") == shop.ledger["carts"]
-    assert nights.run() == "suspect"
-    assert "only --new-series is left to do" in nights.output
-    assert "mount" not in nights.output
-    assert nights.run(new_series=True) == "good"
-    assert "predate a recovery" in nights.output
-    assert nights.list_commands() == []
-    assert nights.run() == "good"
+    assert nights.run() == "good", nights.output
+    assert "gap" not in nights.output
 
 
 @pytest.mark.parametrize(
@@ -143,7 +144,7 @@ def test_an_accepted_gap_hides_no_other_damage(nights, shop, accident, arguments
 
 
 @pytest.mark.slow
-def test_the_steps_say_that_no_series_accepts_a_gap_in_the_offsets_topic(nights, shop, capsys):
+def test_only_a_repair_ends_a_gap_in_the_offsets_topic(nights, shop):
     with shop.running() as engine:
         for _ in range(3):
             for number in range(4):
@@ -156,8 +157,8 @@ def test_the_steps_say_that_no_series_accepts_a_gap_in_the_offsets_topic(nights,
         marker.with_suffix("").with_suffix(suffix).unlink()
     shop.work(0)
     assert nights.run(new_series=True) == "suspect"
-    run(["verdict", str(shop.log_dir)])
-    assert_in_order(capsys.readouterr().out, "even with `--new-series`", "inspect-db recover")
+    nights.repair("--accept-loss")
+    assert nights.run() == "good", nights.output
 
 
 def test_no_new_series_begins_with_a_partition_that_applications_cannot_use(nights, shop):
@@ -198,7 +199,7 @@ def test_a_second_loss_comes_back_from_a_suspect_backup(nights, shop, new_series
     assert nights.names() == "1 2.suspect 4.suspect 5.suspect", "only 4 has the records"
     nights.run(new_series=new_series)
     assert ("could still restore 2 records" in nights.output) == new_series
-    nights.repair()
+    assert repair(f"{list_copies(nights)} --execute --accept-loss")[0] == 0
     assert shop.read("rides") == shop.ledger["rides"]
 
 
@@ -209,12 +210,11 @@ def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, sh
     shop.change(b"ride 1-1", b"ride 9-1")
     nights.run()
     printed = "\n".join(nights.lines).replace(str(nights.root), "")
-    page = (Path(__file__).parents[3] / "docs" / "backup-reference.md").read_text("utf-8")
-    unwrapped = page.replace("\n      ", " ")
-    assert textwrap.indent(printed, "    ") in unwrapped
     assert nights.run() == "suspect"
     nights.repair()
-    assert shop.read("rides") == shop.ledger["rides"]
+    assert (shop.read("rides"), nights.run(33)) == (shop.ledger["rides"], "good"), nights.output
+    page = (Path(__file__).parents[3] / "docs" / "backup-reference.md").read_text("utf-8")
+    assert textwrap.indent(printed, "    ") in page.replace("\n      ", " ")
 
 
 @full_size
@@ -263,7 +263,7 @@ def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is
         assert nights.run() == "suspect"
         assert nights.run(new_series=True) == "good"
         assert "another version of 1 record" in nights.output
-    nights.repair()
+    assert repair(f"{list_copies(nights)} --execute")[0] == 0
     assert shop.read("rides") == shop.ledger["rides"]
 
 

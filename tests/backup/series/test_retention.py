@@ -87,19 +87,6 @@ def test_a_loss_that_the_operator_has_accepted_is_no_alarm(nights, shop):
     assert nights.run() == "good", nights.output
 
 
-def test_after_a_failed_night_the_accepted_loss_leads_to_a_new_series(nights, shop):
-    nights.run()
-    shop.remove("rides", 0)
-    assert nights.run(keep=1) == "suspect"
-    said = run_printed(f"cursus repair --log-dir {shop.log_dir} --accept-loss --execute")
-    assert "run it once with --new-series" in " ".join(said.split())
-    assert nights.run(keep=1) == "suspect"
-    assert "After `cursus repair --accept-loss`" in nights.output
-    assert nights.output.count("2.suspect") == 1  # it is deleted, so nothing else refers to it
-    assert [nights.run(new_series=True), nights.run(keep=1)] == ["good", "good"], nights.output
-    assert list(nights.folder.glob(f"series-*/*/rides/*_{0:020}.log"))
-
-
 def test_a_run_after_a_deliberate_restore_names_it_and_the_way_on(nights, shop):
     nights.run()
     shop.work()
@@ -107,7 +94,7 @@ def test_a_run_after_a_deliberate_restore_names_it_and_the_way_on(nights, shop):
     source = nights.folder / expand("1")
     run_printed(f"cursus replace --log-dir data --with {source} --archive old --execute")
     assert nights.run() == "suspect"
-    (advice,) = (it for it in nights.lines if "records a restore or a recovery" in it)
+    (advice,) = (it for it in nights.lines if "has been restored or got new offsets" in it)
     assert "begins a new series" in run_printed(advice.partition("run: ")[2])
     assert nights.run() == "good", nights.output
 

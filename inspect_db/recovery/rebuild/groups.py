@@ -201,6 +201,11 @@ class Groups:
         revision: int = 0,
         offsets: tuple[keys.OffsetItem, ...] = (),
     ) -> None:
+        if max(epoch, revision) > layout.MAX_OFFSET:
+            raise Failure(
+                f"the group {name} cannot be rebuilt, because it needs a new epoch or revision, "
+                "and has the highest possible one. `inspect-db salvage` can still save the records"
+            )
         record = ConsumerRecord(
             kind, name, epoch, topic, partition_count, revision, offsets, timestamp=self._now
         )

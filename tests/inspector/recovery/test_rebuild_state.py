@@ -18,6 +18,7 @@ from support.rides import FIRST, PAYMENTS, copy, history, logs, swap, zero
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.consumer_offsets import keys
 from cursus.formats.metadata.access_risks import is_closed
@@ -53,6 +54,8 @@ def rebuild(log_dir, *backups, expected=None):
         planned = plan_rebuild(salvage.directory, saved, expected, {})
         planned.write(NEW)
     planned.verify(result := check(NEW))
+    with LogDirectory.at(str(NEW)) as directory:
+        assert validate_backup(directory, result).problem is None
     assert [it.message for it in result.findings if it.severity != "info"] == []
     assert "committed_offset_behind_journal" not in {it.code for it in result.findings}
     return planned, result

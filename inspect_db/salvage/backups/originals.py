@@ -7,7 +7,7 @@ backup, and one that does not is never taken. Where the directory has no checksu
 Source: docs/spec/segments.md, section 24.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -27,6 +27,7 @@ from inspect_db.salvage.reading.extents import NO_EXTENTS, Extents, merge_adjace
 from inspect_db.salvage.reading.frames import (
     LENGTH_BYTES,
     FrameSource,
+    Segment,
     read_extents,
     split_into_records,
 )
@@ -39,6 +40,24 @@ def is_original(record: Record, slot: Slot) -> bool:
     return slot._replace(guard=len(frame)).check(frame) == INTACT
 
 
+def _is_same_write(slot: Slot, seconds_of_copies: Mapping[int, int]) -> bool:
+    """All values of one length that end with their own CRC32C match, so compare the times too."""
+    return not slot.second or seconds_of_copies.get(slot.offset, 0) in {0, slot.second}
+
+
+def _read_seconds(segments: Sequence[FrameSource], extents: Extents) -> dict[int, int]:
+    """Return by offset when the first record of each extent was written, or 0 if unknown."""
+    seconds: dict[int, int] = {}
+    for number in np.unique(extents["segment"]).tolist():
+        if isinstance(source := segments[number], Segment):
+            offsets = extents["offset"][extents["segment"] == number]
+            with open_checksums(source.evidence, source.ref) as file:
+                if file is not None:
+                    found = file.look_up(offsets).seconds
+                    seconds.update(zip(offsets.tolist(), found.tolist(), strict=True))
+    return seconds
+
+
 def replace_changed_records(log: Log, backups: Iterable[Backup], journal: Journal) -> None:
     """Put the originals that backups or the journal have in place of the changed records."""
     wanted = {offset: item.slot for offset, item in log.changed.items()}
@@ -46,6 +65,10 @@ def replace_changed_records(log: Log, backups: Iterable[Backup], journal: Journa
         source = backup.read_log(log.key)
         copies = source.find_records(list(wanted)).values()
         if found := [it for it in copies if is_original(it, wanted[it.offset])]:
+            extents, _ = source.split_at([it.offset for it in found])
+            seconds = _read_seconds(source.segments, extents)
+            found = [it for it in found if _is_same_write(wanted[it.offset], seconds)]
+        if found:
             extents, _ = source.split_at([it.offset for it in found])
             extents["checked"] = True
             log.add_backup_extents(source.segments, extents, compacted=[])
@@ -123,15 +146,19 @@ def check_in_file(
         if long_extent:
             with segments[long_extent.segment].open() as source:
                 data = source.pread(long_extent.length, long_extent.position)
-            if file.confirms(data, long_extent.offset, long_extent.record_count):
+            first = file.find(long_extent.offset)
+            is_same = first is None or _is_same_write(first, _read_seconds(segments, extents))
+            if is_same and file.confirms(data, long_extent.offset, long_extent.record_count):
                 yield INTACT, extents
                 continue
         singles = split_into_records(segments, extents)
         slots, states = file.look_up(singles["offset"]), np.full(len(singles), UNCHECKED)
+        seconds = _read_seconds(segments, singles) if slots.count else {}
         for row, (_, (record,)) in enumerate(
             read_extents(segments, singles) if slots.count else ()
         ):
             if slot := slots.at(row):
-                states[row] = INTACT if is_original(record, slot) else CHANGED
+                matches = is_original(record, slot) and _is_same_write(slot, seconds)
+                states[row] = INTACT if matches else CHANGED
         for state in np.unique(states).tolist():
             yield state, merge_adjacent(singles[states == state], older_release=False)

@@ -16,6 +16,7 @@ from cursus.console.shell import quote
 from cursus.evidence import confirm, parallel_scan
 from cursus.evidence.copies import freeze_copies
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.gc_tuning import collect_rarely
 from cursus.evidence.live_copy import name_current_backup
 from cursus.evidence.output_places import sum_file_sizes
 from cursus.evidence.repair.lost_records import ScannedLogs
@@ -40,6 +41,7 @@ from inspect_db.failure import Failure
 from inspect_db.incident.assess import assess
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage.backups.choice import choose_copies, describe_choice
+from inspect_db.salvage.backups.copies import keep_backups_open
 from inspect_db.sources.file_types import is_archive
 lazy from inspect_db.recovery import result, run, summary
 lazy from inspect_db.recovery.request import RecoveryRequest
@@ -48,6 +50,7 @@ lazy from inspect_db.recovery.request import RecoveryRequest
 def main() -> None:
     """Answer the calls of the parent, until it ends this process."""
     parent = connect_to_parent()
+    collect_rarely()
     # This process is in the background, so only the parent may draw on the terminal.
     progress.watch(partial(_send_progress, parent))
     with open_inspector() as inspector:
@@ -99,6 +102,7 @@ class RepairInspector:
         """Run the startup check, and get the verdict's remedy."""
         paths, notes = _choose_sources(question)
         self._stack.enter_context(freeze_copies(paths, is_archive))
+        self._stack.enter_context(keep_backups_open())
         config = StartupConfig.from_settings(question.settings)
         self._checked = evidence, plan = self._check(question, config)
         self._context = context = CommandContext(
@@ -148,6 +152,8 @@ class RepairInspector:
         """Build the directory."""
         plans: list[Plan] = []
         report = run.recover(self._make_request(new_dir), self._checked, plans.append)
+        if not report.keeps_offsets:  # the copy with the manifest has gone since the decision
+            raise Failure("the offsets cannot be kept. Follow the steps of `inspect-db verdict`")
         return _describe_build(report, plans[-1])
 
     def read_report(self, new_dir: str) -> Built:

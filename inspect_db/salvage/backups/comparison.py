@@ -80,7 +80,7 @@ class Comparison:
         self._evidence, self.plan, self.backup = evidence, plan, backup
         self._relations: dict[str, Relation] = {}
         self._partition_relations: dict[str, set[Relation]] = {}
-        self._shared: dict[PartitionKey, SharedRecords] = {}
+        self._shared = backup.recall_comparison(evidence, plan)
         #: The partitions of the backup, by topic.
         self.backup_partitions: dict[str, list[PartitionKey]] = {}
         for key in backup.plan.partitions:

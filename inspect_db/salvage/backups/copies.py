@@ -7,9 +7,11 @@ copied under another name.
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Final
 
 from cursus import layout
 from cursus.evidence.last_write import LastWrite, find_last_write
@@ -25,8 +27,11 @@ from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import Rename, view_of_one_folder
 from inspect_db.failure import Failure
+from inspect_db.salvage.backups.shared_records import SharedRecords
 from inspect_db.salvage.metadata.definitions import read_declared_topics
 from inspect_db.salvage.reading.log import Log
+
+_kept: Final[ContextVar[tuple[ExitStack, dict[str, Backup]]]] = ContextVar("kept_backups")
 
 
 @dataclass(frozen=True)
@@ -52,6 +57,22 @@ class Backup:
     confirmed_topics: frozenset[str] = frozenset()
     #: It is a nightly backup or a live copy, so it counts as a copy of this broker.
     is_of_series: bool = False
+    #: The directories that it was compared with, and the results; see :func:`keep_backups_open`.
+    compared: list[tuple[Evidence, Plan, dict[PartitionKey, SharedRecords]]] | None = field(
+        default=None, compare=False, repr=False
+    )
+
+    def recall_comparison(
+        self, evidence: Evidence, plan: Plan
+    ) -> dict[PartitionKey, SharedRecords]:
+        """Return the results for a directory so far. The caller adds its own."""
+        if self.compared is None:
+            return {}
+        for known_evidence, known_plan, results in self.compared:
+            if known_evidence is evidence and known_plan is plan:
+                return results
+        self.compared.append((evidence, plan, results := {}))
+        return results
 
     @property
     def is_rotated(self) -> bool:
@@ -103,8 +124,27 @@ class Backup:
 
 
 @contextmanager
+def keep_backups_open() -> Iterator[None]:
+    """Let this thread unpack, check and compare each backup only once until the block ends."""
+    with ExitStack() as stack, _kept.set((stack, {})):
+        yield
+
+
+@contextmanager
 def open_backup(path: str) -> Iterator[Backup]:
     """Open a backup or an archive. Raises :class:`Failure`."""
+    if (kept := _kept.get(None)) is None:
+        with _open_and_check_backup(path) as backup:
+            yield backup
+        return
+    stack, backups = kept
+    if path not in backups:
+        backups[path] = replace(stack.enter_context(_open_and_check_backup(path)), compared=[])
+    yield backups[path]
+
+
+@contextmanager
+def _open_and_check_backup(path: str) -> Iterator[Backup]:
     with (
         sources.open_source(path) as source,
         open_and_check(source.require_files()) as (evidence, plan),

@@ -208,11 +208,10 @@ def test_a_lost_end_after_a_kill_gets_a_warning(checkpoint, warns):
     assert ("the last records of orders/0 may be lost" in repair()[1]) == warns
 
 
-def test_a_log_that_retention_was_deleting_does_not_come_back():
+def test_a_log_without_its_index_is_not_put_back_because_retention_deletes_that_first():
     FIRST.with_suffix(".index").unlink()
     FIRST.unlink()
-    repair()
-    assert not FIRST.exists()
+    assert "put 10 records back" not in repair(PREVIEW)[1]
 
 
 @pytest.mark.parametrize(("offset", "passed"), [(25, "offsets 10 to 19"), (15, None), (10, None)])

@@ -4,12 +4,12 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from support.forks import Child
 from support.repairs import (
     FIRST,
     SECOND,
@@ -18,7 +18,6 @@ from support.repairs import (
     here,
     made,
     make_value,
-    open_storage,
     overwrite,
     read_bytes,
     repair,
@@ -31,6 +30,7 @@ from cursus.backup import trees
 from cursus.backup.repair import places
 from cursus.backup.repair.request import Request
 from cursus.backup.repair.run import run_repair
+from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.main import main
 from cursus.evidence.copies import list_copies
 from cursus.host.room import DiskSpace
@@ -157,17 +157,30 @@ def test_without_space_for_the_build_nothing_is_written(monkeypatch):
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its account")
 @pytest.mark.parametrize("account", [NOBODY, 0])
 def test_the_layout_of_a_server_works_for_the_broker_and_for_root(account):
-    """The broker's account cannot write beside the log directory, and starts a real child."""
+    """The broker's account cannot write beside the log directory. Root starts a real child."""
     zero_block(SECOND)
+    shutil.copytree("log", "spare")
     with tempfile.TemporaryDirectory() as root:
         os.chmod(root, 0o755)
         log, series = shutil.move("log", root), Path(root, "series")
         series.mkdir()
         subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", log, series], check=True)
         Path(root, "cursus.yaml").write_text(f"log_dir: {log}\nbackup_series_dir: {series}\n")
-        words = ["repair", "--config", "cursus.yaml", "--execute", "--accept-loss"]
-        command = [sys.executable, "-m", "cursus.cli.main", *words]
-        subprocess.run(command, cwd=root, user=account, group=account, check=True)
+        words = f"--config {root}/cursus.yaml --execute --accept-loss"
+        if account:
+            assert repair("--log-dir spare --execute --accept-loss")[0] == 0  # imports everything
+
+            def repair_as_broker():
+                os.chdir(root)
+                os.setgroups([])
+                os.setgid(account)
+                os.setuid(account)
+                return repair(words)
+
+            with Child(repair_as_broker) as child:
+                assert child()[0] == 0
+        else:
+            assert CliRunner().invoke(main, ["repair", *words.split()]).exit_code == 0
         assert_lacks(range(13, 18), log)
         assert sorted(os.listdir(Path(series if account else root, REBUILD))) == KEPT
         made = (it for it in Path(root).rglob("*") if it.name != "cursus.yaml")
@@ -181,13 +194,13 @@ def test_the_layout_of_a_server_works_for_the_broker_and_for_root(account):
 def test_the_refusal_of_a_half_installed_directory_names_a_command_that_works(finisher):
     zero_block(SECOND)
     interrupt(f"{layout.GUARD_NEW}/orders" if finisher == "printed" else layout.GUARD_COPYING + "/")
-    with pytest.raises(Exception, match="`cursus repair` has not finished") as caught:
-        open_storage().__enter__()
+    with BlockingRuntime.start("log") as runtime:
+        refusal = runtime.plan.first_refusal
+    assert refusal.message.startswith("`cursus repair` has not finished")
     assert_refused("has begun to install", "--log-dir log", status=0)
     assert_refused("Finish it with: cursus repair", "--log-dir log --archive other --execute")
     if finisher == "printed":
-        words = str(caught.value).partition("cursus repair --")[2].partition("--execute")[0]
-        status, said = repair(f"--{words} --execute")
+        status, said = repair(refusal.action.removeprefix("Finish it with: cursus repair"))
         assert (status, "offsets 13 to 17" in said) == (0, True), said
     else:
         words = f"replace --log-dir log --with {REBUILD}/new --archive {REBUILD}/damaged --execute"

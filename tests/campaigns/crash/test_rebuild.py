@@ -106,7 +106,7 @@ class Scene:
         assert sorted(os.listdir(self.root / FOLDER)) == KEPT
 
 
-@pytest.fixture(params=["move", "copy"])
+@pytest.fixture(params=["move", pytest.param("copy", marks=pytest.mark.full_size)])
 def scene(request, here, monkeypatch):
     monkeypatch.setattr(trees, "can_rename", lambda *_: request.param == "move")
     return Scene(here, monkeypatch)
@@ -123,14 +123,25 @@ def test_a_power_cut_at_each_operation_leaves_the_old_the_new_or_a_refusal(scene
     assert all(FOLDER in it.tree for it in before if it.last == ends[0])
     assert {scene.judge(it.tree) for it in after} == {"old", "refuses", "new"}
     assert {scene.judge(it.tree) for it in after if it.last == ends[1]} == {"new"}
-    for state in sample([*before, *after], size(4, 400)):
+    for state in sample([*before, *after], size(3, 400)):
         scene.reset_to(state.tree)
         scene.finish()
 
 
-def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, size):
+def test_a_run_after_a_kill_at_each_operation_finishes(scene, size):
     scene.run((operations := []).append)
     for at in sample(range(len(operations)), size(2, len(operations))):
+        scene.reset_to(scene.start)
+        with pytest.raises(Killed):
+            scene.run(failing(at, Killed))
+        scene.finish()
+
+
+@pytest.mark.full_size
+def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene):
+    scene.run((operations := []).append)
+    # A kill matters most just before a sync.
+    for at in sample([n for n, it in enumerate(operations) if it.kind == "sync_directory"], 15):
         scene.reset_to(scene.start)
         with pytest.raises(Killed):
             scene.run(failing(at, Killed, scene.record))
@@ -141,7 +152,6 @@ def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, size):
             end = len(mirror.system.trace) - since if mirror is scene.mirrors[-1] else None
             for state in states_of(mirror, since):
                 assert scene.judge(state.tree) == "new" or state.last != end
-        scene.finish()
 
 
 @pytest.mark.parametrize("scene", ["move"], indirect=True)

@@ -65,6 +65,7 @@ class KeptOffsets(Exemption):
     UNSEEN_LOSS = "a lost offset is not listed, because no file shows its loss"
     REUSED_BEFORE = "an old offset names another record, because a broker had reused it before"
     BEFORE_A_TRUNCATION = "offsets name other records, because the files predate a truncation"
+    UNREAD_EXPIRES = "a whole repair needs consent, because unread records are due to expire"
     BACKUP_DIFFERS = "the verdict is not clean beside a backup with other records or bytes"
 
 

@@ -6,10 +6,13 @@ a message for each violation. ``KeptOffsets`` has the limits of the promise.
 
 import hashlib
 import json
+import re
 import sqlite3
 from contextlib import closing
 
 from campaigns.incidents.exemptions import KeptOffsets
+
+_RETENTION = "retention deletes records that these groups have not read"
 
 
 def summarise_survivors(outcome) -> str:
@@ -91,8 +94,16 @@ def consent_is_asked_only_for_a_loss(scenario, outcome, operator):
     is_harmless = all(it.harmless for it in scenario.accidents) and not scenario.changes
     has_all = scenario.ledger.records.keys() <= outcome.offsets.keys()
     has_settings = scenario.traces.has_manifest()
-    if is_harmless and has_all and has_settings:
+    if is_harmless and has_all and has_settings and not is_about_retention(scenario, text):
         yield f"the repair demands --accept-loss, although nothing is lost: {text[:600]}"
+
+
+def is_about_retention(scenario, refusal):
+    """Does the repair ask because of unread records, in topics that do have a reason to expire?"""
+    topics = re.findall(r"\w+: offsets? [\d, to]+ of (\w+)/", refusal.partition(_RETENTION)[2])
+    limits = (scenario.ledger.settings.get(it, {}).keys() for it in topics)
+    have_limits = all(it & {"retention_bytes", "retention_hours"} for it in limits)
+    return KeptOffsets.UNREAD_EXPIRES.applies(topics and (scenario.days.aged or have_limits))
 
 
 def the_alarm_ends(scenario, operator):

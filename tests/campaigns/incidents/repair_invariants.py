@@ -4,6 +4,7 @@ import copy
 import json
 
 from campaigns.incidents.history import Files, copy_of
+from campaigns.incidents.offset_invariants import is_about_retention
 from campaigns.incidents.recovery import Operator
 from cursus import layout
 
@@ -42,6 +43,8 @@ def a_fresh_copy_undoes_the_damage(scenario, work, counts):
     if programs != ["systemctl stop", "cursus repair", "systemctl start"]:
         yield f"with a fresh copy, the steps are {programs}"
         return
-    operator.run(commands[1])
+    operator.take_all([{"command": commands[1]}])
+    if operator.refusal and not is_about_retention(scenario, operator.refusal):
+        yield f"with a fresh copy, the repair demands --accept-loss: {operator.refusal[:600]}"
     if differing := list_differing_files(copy_of(operator.logs), undamaged.files):
         yield f"after a repair from a fresh copy, these files differ: {differing}"

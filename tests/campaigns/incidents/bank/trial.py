@@ -226,6 +226,7 @@ class Trial:
         rows = self._read_table(LIST)
         salvage = self._prepare_salvage(steps, number)
         saved_text, salvages_of_steps = self._follow(steps)
+        yield from self._check_offsets(truth)
         with bank.running():
             view = bank.read_view()
             bank.run_worker(["commit"])
@@ -268,6 +269,19 @@ class Trial:
         if operator.recovered:
             self.faults.clear()
 
+    def _check_offsets(self, truth):
+        """Only a translation may move a record, and a repair ends the alarm."""
+        operator, logs = self.operator, read_logs(self.bank.logs)
+        if operator.recovered and not operator.recovered.keeps_offsets:
+            return
+        old, new = truth.intact.offsets, IntactFrames(logs, logs).offsets
+        if moved := [it for it in old.keys() & new.keys() if old[it] != new[it]]:
+            yield f"{len(moved)} records move, such as {min(moved)}"
+        if operator.has_repaired:
+            status, verdict = self._run_strict_verdict()
+            if status:
+                yield f"after the repair, the verdict exits with {status}: {verdict['incidents']}"
+
     def _run_strict_verdict(self):
         """Return the exit code and the JSON of a strict verdict without backups."""
         command = "inspect-db verdict logs --config cursus.json --json; echo $?"
@@ -304,6 +318,7 @@ class Trial:
         """Run the printed commands. Return the record lines that they save, and their salvages."""
         earlier, self.operator.recovered = set(self.work.rglob("*.jsonl")), None
         earlier_reports = set(self.work.rglob("salvage.json"))
+        self.operator.has_repaired = False
         self.operator.follow(steps)
         shutil.rmtree(self.work / "without", ignore_errors=True)
         if self.operator.recovered:

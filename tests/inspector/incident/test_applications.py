@@ -132,9 +132,12 @@ def test_after_the_repair_of_a_gap_groups_go_on_and_backups_pass(logs):
     document = verdict_document(logs)
     assert (list_notes(document["way_out"]), document["offers"]) == ([], [])
     follow(document)
-    with Broker(logs) as broker, Client(broker.address) as client:
-        with Consumer(client, "rides", group="notify", until="end") as records:
-            read = [(it.offset, it.value) for it in records]
+    with (
+        Broker(logs) as broker,
+        Client(broker.address) as client,
+        Consumer(client, "rides", group="notify", until="end") as records,
+    ):
+        read = [(it.offset, it.value) for it in records]
     assert read == [(n, b"ride-%d" % n) for n in range(20, 30)]
     back_up(str(logs), "tuesday")
     assert find_problem("tuesday") is None

@@ -1,4 +1,4 @@
-"""Backups from before a recovery with new offsets, which operators pass together with newer ones."""
+"""Backups from before a renumbering recovery, which operators pass together with newer ones."""
 
 import os
 import shutil

@@ -51,8 +51,6 @@ DATABASES = (
 COLUMNS_WITH_PATHS = (
     ("way_out", "text"),
     ("way_out", "command"),
-    ("way_out_with_offsets", "text"),
-    ("way_out_with_offsets", "command"),
     ("history_backups", "backup"),
     ("restores", "source"),
     ("restores", "archive"),

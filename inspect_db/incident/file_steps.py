@@ -128,7 +128,10 @@ def build_orphan_steps(
             f"inspect-db salvage {quote(context.log_dir)} {quote_option('--topic', topic)} "
             f"-o {output} " + ACCEPT_INCOMPLETE,
         ).with_notes(
-            "after", f"If nobody has deleted this topic, {remedy}. That brings the topic back."
+            "after",
+            f"If nobody has deleted this topic, {remedy}. That brings the topic back.",
+            "Its settings are unknown, so it admits nobody until you run the `cursus topic alter` "
+            "that the command prints.",
         )
     yield PlannedStep("repair", f'Move "{topic}" out of the log directory.', move_command)
 

@@ -1,9 +1,9 @@
 """Predict where each consumer group continues, if a damaged directory is kept or recovered.
 
 Suppose that ``__consumer_offsets`` (the *offsets topic*) has lost its end. A broker would load
-offset 80 for a group, although a backup shows a commit of 100. A recovery into a new directory
-restores 100. If the directory is kept instead, the operator gets a command that *resets* the group
-to 100, which spares it 20 redelivered records. ``planner`` compares both cases.
+offset 80 for a group, although a backup shows a commit of 100. A new directory gets 100. If the
+directory of an upstream broker is kept instead, its operator gets a command that *resets* the group
+to 100, which spares it 20 redelivered records. ``rebuild_choice`` compares both cases.
 
 A group's offsets can come from three sources:
 

@@ -205,8 +205,7 @@ def offer_replacement(
         risk = "a recorded restore or recovery has undone what only that backup has"
     if risk:
         advice = (
-            f"But {risk}. Read the plan that this command prints, and add --execute if "
-            "you accept it:"
+            f"But {risk}. Read the plan that this command prints, which says how to accept that:"
         )
     try:
         command = " && ".join(

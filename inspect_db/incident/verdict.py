@@ -106,7 +106,7 @@ _AFTER_SAVING_BOTH: Final = (
     "- Stop the applications and the broker. If they were running, remove saved/ and save again.",
     "- Copy the backup's line over the line with the same offset in saved/.",
     "- Start a broker on an empty directory, and pass its address as --broker to "
-    "`cursus restore saved --edited --execute`.",
+    "`cursus restore saved --edited --execute`. Run any `cursus offset reset` that it prints.",
     "- Stop that broker, and install its directory NEW with "
     "`cursus replace --log-dir LOG_DIR --with NEW --archive OLD --execute`.",
 )

@@ -41,7 +41,6 @@ OF_THE_BUILD |= {
     "incidents",
     "impact",
     "way_out",
-    "way_out_with_offsets",
     "incomplete_transactions",
 }
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
@@ -81,7 +80,7 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
     ):
         for table, item in schema_objects().items():
             is_unassessed = table in {"incidents", "impact", "way_out"} and schema < 6
-            if is_unassessed or (table == "way_out_with_offsets" and schema < 14):
+            if is_unassessed:
                 assert not list(old.execute(f"select * from {table}"))
                 continue
             if table == "staged_records" and schema < 7:

@@ -114,7 +114,7 @@ def test_the_json_has_the_documented_shape(
         "unchecked_records", "steps", "actions", "findings",
         "comparisons", "differences", "divergences", "lost_keys",
         "snapshot_comparisons", "snapshot_differences",
-        "incidents", "impact", "way_out", "incomplete_transactions", "way_out_with_offsets",
+        "incidents", "impact", "way_out", "incomplete_transactions", "remedy",
         "data_may_be_missing", "offers",
     ]  # fmt: skip
     assert document["log_dir"] == str(log_dir)

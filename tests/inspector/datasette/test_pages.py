@@ -172,7 +172,7 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     response = browser.get(f"{home(name)}/verdict.json")
     assert response.headers["content-type"] == "application/json; charset=utf-8"
     # A plan has no assessment. tests/inspector/incident/test_assessment.py compares that.
-    keys = ("incidents", "impact", "way_out", "incomplete_transactions", "way_out_with_offsets")
+    keys = ("incidents", "impact", "way_out", "incomplete_transactions")
     assessed = {key: response.json()[key] for key in keys}
     if assessed["impact"]:
         assessed["data_may_be_missing"] = True

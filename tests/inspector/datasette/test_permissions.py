@@ -41,7 +41,6 @@ DENIED = {
 }
 OTHERS = {"open": {}, "no_sql": {"allow_sql": False}, "only_sql": without("records")}
 OTHERS["no_way_out"] = without("way_out")
-OTHERS["no_new_steps"] = without("way_out_with_offsets")  # as in an older list of allowed tables
 OTHERS["only_sql"]["allow_sql"] = True
 
 
@@ -148,8 +147,7 @@ def test_no_address_shows_what_is_denied(release, everything, database, tmp_path
         for path, status in {
             "/-/cursus/no_records/groups": 200,
             "/-/cursus/no_way_out/findings": 200,
-            "/no_way_out/way_out_with_offsets.json": 403,
-            "/-/cursus/no_new_steps/overview.json": 200,
+            "/no_way_out/way_out.json": 403,
             "/no_records/query-segment_seams": 200,
             "/no_records/files.json": 200,
             "/no_records/_batches.json": 403,

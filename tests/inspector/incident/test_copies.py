@@ -447,7 +447,8 @@ def test_a_backup_without_a_recreated_topic_still_repairs_the_others(logs, tmp_p
     assert any("remove the topic's directory from the copy" in it["text"] for it in steps)
     shutil.rmtree(backup / "carts")
     follow(verdict_document(logs, backup))
-    assert (save(logs)[1], (logs / CARTS).read_bytes()) == (RIDES, b"")
+    report, saved = save(logs)
+    assert (saved, [it.records for it in report.partitions if it.topic == "carts"]) == (RIDES, [0])
 
 
 @pytest.mark.parametrize("deleted", ["topic", "one group"])

@@ -36,12 +36,19 @@ def make_orphan(site):
     (site.logs / layout.MANIFEST).write_bytes(manifest)
 
 
+def restore_orphan(site):
+    """Its settings are lost, so the topic is closed until its owner opens it."""
+    said = site.run("cursus restore logs-refunds-saved --execute 2>&1", (0, 3))
+    assert "cursus topic alter" in said
+    site.run("cursus topic alter refunds --auth-policy open")
+
+
 def test_an_orphan_comes_back_with_the_offsets_of_its_group(site):
     with make_orphan(site):
         site.commit("refunder", "refunds", 15)
     verdict = site.ask()
     site.take(verdict)
-    site.run("cursus restore logs-refunds-saved --execute", (0, 3))
+    restore_orphan(site)
     assert site.read("refunds", "refunder") == make_names("r", 20, 15)
     (delete,) = (it["command"] for it in verdict["way_out"] if "delete" in (it["command"] or ""))
     site.run(delete, (2,))  # pasted again, it must not delete the restored topic
@@ -62,7 +69,7 @@ def test_no_step_deletes_the_offsets_of_a_pattern_in_other_topics(site):
     site.run("cursus offset reset audit.returns --from-group audit --topic returns --execute")
     assert site.read("returns", "audit.returns") == make_names("t", 5, 3)
     site.run("cursus topic delete refunds --yes")
-    site.run("cursus restore logs-refunds-saved --execute", (0, 3))
+    restore_orphan(site)
     assert site.read("refunds") == make_names("r", 20)
 
 
@@ -274,7 +281,8 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(
     site.configure(log_dir=str(site.work / "NEW"))
     site.run("systemctl start cursus")
     restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
-    site.run(restore, (0, 3))
+    for reset in re.findall("cursus offset reset --from .*", site.run(f"{restore} 2>&1", (0, 3))):
+        site.run(reset)
     site.run("systemctl stop cursus")
     replace = re.search(r"`(cursus replace .*?)`", " ".join(text.split()))[1]
     site.run(replace.replace("LOG_DIR", "logs"))

@@ -41,7 +41,8 @@ def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change)
     change(logs)
     offers = verdict_document(directory, logs)["offers"]
     assert offers
-    follow({"way_out": offers})
+    # A preview exits with 3 if its plan would lose records.
+    follow({"way_out": [{"command": f"{it['command']} || [ $? -eq 3 ]"} for it in offers]})
     assert read_after_retention(directory) >= {b"ride-%d" % number for number in range(20)}
 
 

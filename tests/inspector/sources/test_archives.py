@@ -67,14 +67,12 @@ def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, c
         archive_code, archive_out, _ = run_inspector(capsys, "verdict", archive, *options)
         assert archive_code == code
         verdict = json.loads(archive_out)
-        assert not any(
-            step["command"] for step in verdict["way_out"] + verdict["way_out_with_offsets"]
-        )
+        assert not any(step["command"] for step in verdict["way_out"])
         archive_specific = {
             "log_dir": f"{archive}/{INNER}",
             "in_use": None,
             "way_out": verdict["way_out"],
-            "way_out_with_offsets": verdict["way_out_with_offsets"],
+            "remedy": verdict["remedy"],
             "offers": verdict["offers"],
         }
         offers = [(item["kind"], item["command"]) for item in verdict["offers"]]

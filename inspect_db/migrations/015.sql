@@ -121,10 +121,3 @@ alter table topics add snapshot_retention text;
 
 -- The snapshot file of later upstream releases can be the only trace of an aggregate.
 update files set class = 'client_data' where kind = 'aggregate_snapshots_v2';
-
--- One table has the steps that the verdict printed. These committed the exact offsets.
-create table if not exists way_out (step, text, command, owner, without_it);
-create table if not exists way_out_with_offsets (step, text, command, owner, without_it);
-delete from way_out where exists (select 1 from way_out_with_offsets);
-insert into way_out (step, text, command, owner, without_it)
-select step, text, command, owner, without_it from way_out_with_offsets;

@@ -36,6 +36,8 @@ class Surplus(msgspec.Struct, frozen=True):
     kind: Literal["unknown", "other_store", "restorable", "unrestorable", "none"]
     compared: int = 0
     removed_topics: tuple[str, ...] = ()
+    #: The topics that equal records prove to be the same logs.
+    same_topics: tuple[str, ...] = ()
     error: str = ""
 
 

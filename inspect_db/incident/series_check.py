@@ -76,6 +76,7 @@ def _compare(salvage: DirectorySalvage) -> dict[str, Any]:
         "kind": "unrestorable" if has_more else "none",
         "compared": scrub.comparisons[0].compared,
         "removed_topics": sorted({it.topic for it in deliberate}),
+        "same_topics": list(filter(comparison.shares_records, comparison.backup_partitions)),
     }
 
 

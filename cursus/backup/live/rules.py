@@ -84,7 +84,8 @@ def check_surplus(found: Surplus, doubts: Mapping[str, str]) -> bool:
     """
     if found.kind == "unknown":
         raise BackupError(f"the repaired directory cannot be compared with it: {found.error}")
-    if found.kind != "none":
+    # A log that has lost all its records would otherwise look like that of a new topic.
+    if found.kind != "none" or any(classify(it).topic not in found.same_topics for it in doubts):
         refuse_losses(doubts)
     if found.kind == "other_store":
         raise RefusedError(OTHER_STORE)

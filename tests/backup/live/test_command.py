@@ -45,7 +45,7 @@ def running_service(shop, every="50ms", **variables):
     env = os.environ | variables
 
     def wait_for_line(text):
-        wait_for(lambda: text in "".join(output.read_text().splitlines()[-4:]))
+        wait_for(lambda: text in "".join(output.read_text().splitlines()[-6:]))
         return output.read_text().splitlines()
 
     with (
@@ -206,10 +206,11 @@ def test_a_running_service_follows_a_rebuild(shop):
     with running_service(shop) as wait_for_line:
         wait_for_line("Copied")
         shop.stop()
-        shop.run("rm logs/orders/*04.log logs/orders/*04.crc; rm -r logs/prices")
+        shop.run("rm logs/orders/*04.log logs/orders/*04.crc")
         shop.start()
         refusal = "\n".join(wait_for_line("cursus repair"))
         shop.stop()
+        shop.run("rm -r logs/prices")
         shop.run(re.search(r"cursus repair .*", refusal)[0] + " --accept-loss")
         shop.start()
         shop.send("orders")

@@ -213,7 +213,7 @@ def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_pat
     document = verdict_document(logs)
     assert {it["certainty"] for it in document["incomplete_transactions"]} == {"unknown"}
     assert "may be from another history" in document["incidents"][0]["text"]
-    assert any("inspect-db recover" in (it["command"] or "") for it in document["way_out"])
+    assert document["remedy"] == "rebuild"
 
 
 def test_a_commit_after_the_recovery_does_not_make_the_earlier_journal_true(logs, tmp_path):

@@ -123,7 +123,7 @@ def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
     choice = {"copy": str(monday), "replaced": True, "reason": None}
     assert document["differences"] == [{"topic": "orders", "partition": 0} | place | choice]
     assert (document["verdict"], document["offers"]) == ("starts_with_damage", [])
-    assert any("inspect-db recover" in str(step["command"]) for step in document["way_out"])
+    assert document["remedy"] == "rebuild"
     report, saved = save(logs, monday)
     assert report.complete
     assert read_values(saved / "orders-0.jsonl") == list(map(order, range(WRITTEN)))

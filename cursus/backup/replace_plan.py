@@ -370,7 +370,7 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     replaced = find_replaced_records(old, new) if new and not is_rebuild else {}
     shortened = find_shortened_topics(old, new) if new and not is_rebuild else set()
     if is_rebuild:
-        yield "Every offset stays: it names the same record as now, or nothing."
+        yield "Every offset stays: it names the same record as before, or nothing."
     after = _count_records(new)
     yield from _describe_record_counts(before, after, stray_copies, replaced, shortened)
     yield from _describe_policy_changes(old, new)

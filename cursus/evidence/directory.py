@@ -126,7 +126,7 @@ class LogDirectory:
         self._caller_holds_lock = holds_lock
         self._listing = Listing(children={"": []})
         self._cached_directory: _OpenDirectory | None = None
-        self._bad_blocks = BadBlocks()
+        self.bad_blocks = BadBlocks()
         # Files below this size are scanned in groups.
         self._small_segments = SmallSegments(DEFAULT_TUNING.min_vectorized_bytes)
         self.in_use: bool | None = None
@@ -322,7 +322,7 @@ class LogDirectory:
         """
         file = self._open_file(path)
         if (entry := self.get(path)) and entry.kind in _LOGS:
-            file.bad_blocks = self._bad_blocks
+            file.bad_blocks = self.bad_blocks
         return file
 
     def _open_file(self, path: str) -> EvidenceFile:

@@ -7,6 +7,7 @@ lines that are already escaped for a terminal.
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
+from cursus.evidence.fs.bad_blocks import BadBlocks
 from cursus.evidence.repair.originals import RecordRange
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan
@@ -44,6 +45,8 @@ class Decision(NamedTuple):
     size: int
     times: Mapping[str, int]
     has_bad_blocks: bool
+    #: Each further attempt to read one takes seconds, and harms the disk.
+    bad_blocks: BadBlocks
     #: Which copies are used, and which are not.
     notes: Sequence[str]
     #: What has happened, the verdict's steps, and the command that prints the whole verdict.

@@ -12,6 +12,7 @@ from functools import partial
 
 from cursus.console import progress
 from cursus.console.display import safe_line
+from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
 from cursus.evidence import confirm, parallel_scan
 from cursus.evidence.copies import freeze_copies
@@ -61,8 +62,10 @@ def main() -> None:
                 return
             try:
                 answer = getattr(inspector, name)(argument)
-            except (InspectorError, OSError) as error:
+            except InspectorError as error:
                 answer = error
+            except OSError as error:  # not every subclass survives a pickle
+                answer = OSError(error.errno, error.strerror or str(error), error.filename)
             parent.send(answer)
 
 
@@ -96,13 +99,13 @@ class RepairInspector:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
+        self._backups = stack.enter_context(keep_backups_open())
 
     @_explain_errors()
     def decide(self, question: Question) -> Decision:
         """Run the startup check, and get the verdict's remedy."""
         paths, notes = _choose_sources(question)
         self._stack.enter_context(freeze_copies(paths, is_archive))
-        self._stack.enter_context(keep_backups_open())
         config = StartupConfig.from_settings(question.settings)
         self._checked = evidence, plan = self._check(question, config)
         self._context = context = CommandContext(
@@ -117,6 +120,8 @@ class RepairInspector:
         )
         with progress.stage("choosing the remedy"):
             found = assess(evidence, plan, config, context)
+        if found.remedy == "in_place" and (not found.repair or found.repair.gaps):
+            self._require_readable_copies()
         steps = enumerate(found.assessment.way_out, 1)
         repair = found.repair if found.remedy == "in_place" else None
         return Decision(
@@ -125,6 +130,7 @@ class RepairInspector:
             size=sum_file_sizes(evidence),
             times={it.path: it.mtime_ns for it in evidence.entries},
             has_bad_blocks=ScannedLogs.of(plan).has_bad_blocks,
+            bad_blocks=evidence.bad_blocks,
             notes=[safe_line(f"Note: {text}.") for text in notes],
             incidents=[safe_line(it.text) for it in found.assessment.incidents],
             steps=[line for number, it in steps for line in format_step(f"{number}.", lay_out(it))],
@@ -145,7 +151,9 @@ class RepairInspector:
     @_explain_errors()
     def preview(self, new_dir: str) -> Sequence[str]:
         """List what :meth:`build` would lose."""
-        return list(summary.format_losses(run.preview(self._make_request(new_dir), self._checked)))
+        if missing := run.preview(self._make_request(new_dir), self._checked):
+            self._require_readable_copies()
+        return list(summary.format_losses(missing))
 
     @_explain_errors()
     def build(self, new_dir: str) -> Built:
@@ -154,7 +162,24 @@ class RepairInspector:
         report = run.recover(self._make_request(new_dir), self._checked, plans.append)
         if not report.keeps_offsets:  # the copy with the manifest has gone since the decision
             raise Failure("the offsets cannot be kept. Follow the steps of `inspect-db verdict`")
+        if report.missing:
+            self._require_readable_copies()
         return _describe_build(report, plans[-1])
+
+    def _require_readable_copies(self) -> None:
+        """Nobody should give up records that may lack only a permission."""
+        paths = (
+            os.path.join(backup.name, item.path)
+            for backup in self._backups.values()
+            for item in backup.plan.findings
+            if item.code == "file_unreadable"
+        )
+        if denied := [it for it in dict.fromkeys(paths) if _is_denied(it)]:
+            raise Failure(
+                f"something would be lost, but this account may not read {join_first(denied)}, "
+                "which may have it. Correct the permission, or run the command as root. To go on "
+                "without that copy, pass --no-backups, and name only the others with --from"
+            )
 
     def read_report(self, new_dir: str) -> Built:
         """Return what an earlier run has built. Its installation must end even without a report."""
@@ -176,6 +201,14 @@ class RepairInspector:
             no_backups=context.no_backups,
             is_installed_at_once=True,
         )
+
+
+def _is_denied(path: str) -> bool:
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def _choose_sources(question: Question) -> tuple[list[str], list[str]]:

@@ -168,17 +168,25 @@ def test_the_layout_of_a_server_works_for_the_broker_and_for_root(account):
         Path(root, "cursus.yaml").write_text(f"log_dir: {log}\nbackup_series_dir: {series}\n")
         words = f"--config {root}/cursus.yaml --execute --accept-loss"
         if account:
-            assert repair("--log-dir spare --execute --accept-loss")[0] == 0  # imports everything
+            assert (
+                repair("--log-dir spare --from old --execute --accept-loss")[0] == 0
+            )  # imports everything
+            shutil.copytree("fresh", f"{root}/fresh")
+            subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", f"{root}/fresh"], check=True)
+            Path(root, "fresh/orders", SECOND.name).chmod(0)
 
             def repair_as_broker():
                 os.chdir(root)
                 os.setgroups([])
                 os.setgid(account)
                 os.setuid(account)
-                return repair(words)
+                refusal = repair(f"{words} --from fresh")
+                return refusal, repair(words)
 
             with Child(repair_as_broker) as child:
-                assert child()[0] == 0
+                (refused, said), (status, _) = child()
+            assert (refused, f"may not read fresh/orders/{SECOND.name}" in said) == (1, True), said
+            assert status == 0
         else:
             assert CliRunner().invoke(main, ["repair", *words.split()]).exit_code == 0
         assert_lacks(range(13, 18), log)

@@ -200,7 +200,7 @@ def test_a_rebuilt_directory_needs_no_further_step_and_its_loss_records_are_no_r
     assert run(["recover", "log", "-o", "recovered"]) == 3
     words = ("--log-dir=log", "--with=recovered", "--archive=archive", "--execute")
     assert replace(*words)[1].splitlines() == [
-        "Every offset stays: it names the same record as now, or nothing.",
+        "Every offset stays: it names the same record as before, or nothing.",
         "Readable records: 5 now, 5 afterwards.",
         f"Any data that is not in {os.getcwd()}/recovered will remain only in the archive.",
         "Retention deletes nothing within 5 minutes of the start, with default settings "

@@ -77,7 +77,7 @@ def plan_put_back(request: Request, log_dir: str, decision: Decision) -> Iterato
         with stage("finding the original records"):
             if request.execute:
                 evidence = stack.enter_context(LogDirectory.at(log_dir, holds_lock=True))
-                plan = decision.plan
+                plan, evidence.bad_blocks = decision.plan, decision.bad_blocks
             else:  # a broker may have written since the inspector's check
                 evidence, plan = stack.enter_context(confirm.open_and_check(log_dir, config, now))
             checked = decision.repaired

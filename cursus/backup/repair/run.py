@@ -195,8 +195,9 @@ class _Run:
         self, folder: RebuildFolder, built: Built, job: Replacement, decision: Decision | None
     ) -> Outcome:
         self._say(report.announce_rebuild(self._request, has_losses=bool(built.losses)))
-        self._pass_on([*built.losses, *built.advice])
+        self._pass_on(built.losses)
         self._say(report.locate_old_files(folder, job))
+        self._pass_on(built.advice)  # last, because a closed topic waits for its owner
         return self._conclude(decision, has_losses=bool(built.losses))
 
     def _list_unread(self, plan: Plan | None, times: Mapping[str, int]) -> Iterator[str]:

@@ -6,7 +6,7 @@ copied under another name.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -124,10 +124,14 @@ class Backup:
 
 
 @contextmanager
-def keep_backups_open() -> Iterator[None]:
-    """Let this thread unpack, check and compare each backup only once until the block ends."""
-    with ExitStack() as stack, _kept.set((stack, {})):
-        yield
+def keep_backups_open() -> Iterator[Mapping[str, Backup]]:
+    """Let this thread unpack, check and compare each backup only once until the block ends.
+
+    Yields the backups that have been opened so far, by path.
+    """
+    backups: dict[str, Backup] = {}
+    with ExitStack() as stack, _kept.set((stack, backups)):
+        yield backups
 
 
 @contextmanager

@@ -102,8 +102,6 @@ def hide(scratch: str, path: str) -> list[str]:
             ("build", "log_dir"),
             ("way_out", "text"),
             ("way_out", "command"),
-            ("way_out_with_offsets", "text"),
-            ("way_out_with_offsets", "command"),
         )
         for table, column in (place for place in places if kinds.get(place[0]) == "table"):
             replaced = f"update {table} set {column} = replace({column}, ?, '/srv/cursus')"

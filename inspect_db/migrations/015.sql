@@ -15,7 +15,8 @@
 -- removes: aggregate_events recovered consumer_status replayed_groups replayed_offsets
 -- removes: replayed_revisions offset_snapshots offset_snapshot_items fenced_snapshots
 -- removes: epoch_conflicts revision_conflicts dropped_partitions offset_regressions producer_states
--- removes: transaction_offsets open_transactions way_out_with_offsets
+-- removes: transaction_offsets open_transactions
+-- removes: way_out_with_offsets(step text command owner without_it)
 
 -- A restore may have abandoned a record from a backup that no newer copy confirms. Like a record in
 -- a deleted segment, it stays in the tables, and counts for nothing. So its span is a gap.

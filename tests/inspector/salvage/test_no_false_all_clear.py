@@ -1,11 +1,12 @@
 """Losses that only a copy or a checksum shows, and zeros in the place of snapshots."""
 
 import json
-import shlex
 import shutil
 import subprocess
 
 import pytest
+from click.testing import CliRunner
+from support.repairs import without_child
 from support.rides import (  # noqa: F401
     FIRST,
     SECOND,
@@ -20,6 +21,7 @@ from support.unchecked_stores import remove_checksums
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
+from cursus.cli.main import main
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
 from inspect_db.cli.program import run
@@ -156,10 +158,8 @@ def test_a_removed_first_segment_is_filled(directory, backup, verdict):
         ("rides", "recoverable"): ("exact", 10),
         ("notify", "never_read"): ("at_most", 2),  # it has passed them since the backup
     }
-    (command,) = (it["command"] for it in found["way_out"] if " recover " in (it["command"] or ""))
-    words = shlex.split(command)
-    assert run(words[1:]) == 0
-    assert read_served_rides(words[words.index("-o") + 1]) == RIDES
+    assert repair(directory, "--from", backup) == 0
+    assert read_served_rides(directory) == RIDES
 
 
 @pytest.mark.slow
@@ -176,7 +176,7 @@ def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, 
     assert (found["answer"], kinds(found)) == (DAMAGED, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)
     assert list_offers(found) == [("other_history", "rides")]
-    assert "--accept-loss" in str(found["way_out"])
+    assert repair(directory, "--from", backup) == 3
 
 
 def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, backup, verdict):
@@ -185,6 +185,12 @@ def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, bac
     found = verdict(backup, "--fill-from", directory)
     assert ("carts", "recoverable") not in figures(found)
     assert "carts" in {topic for _, topic in list_offers(found)}
+
+
+def repair(directory, *options):
+    words = map(str, ["repair", "--log-dir", directory, *options, "--execute"])
+    with without_child():
+        return CliRunner().invoke(main, list(words), catch_exceptions=False).exit_code
 
 
 def save_snapshots(path):
@@ -206,8 +212,7 @@ def test_zeros_are_damage_and_the_way_out_removes_them(directory, verdict, kept,
     assert (found["answer"], kinds(found), found["impact"]) == (DOUBTFUL, ["damaged_bytes"], [])
     assert not salvage_with_report(str(directory), "saved").complete
     assert read_served_rides(copy(directory, directory.with_name("as it is"))) == RIDES
-    commands = (it["command"] for it in found["way_out"] if "carts" in (it["command"] or ""))
-    subprocess.run(["sh", "-c", " && ".join(commands)], check=True)
+    assert repair(directory, "--accept-loss") == 0
     assert verdict(directory)["answer"] == CLEAN
     with BlockingRuntime.start(str(directory)) as runtime:
         snapshots = list(map(runtime.storage.aggregates("carts", 0).snapshot, (b"a", b"b")))

@@ -246,7 +246,7 @@ def test_a_running_broker_does_not_hide_a_lost_marker(name, logs):
         teller.transfer([2], name)
         document = verdict_document(logs)
     assert document["data_may_be_missing"]
-    assert "`inspect-db verdict` again" in document["way_out"][-1]["text"]
+    assert document["remedy"] == "rebuild"
 
 
 @pytest.mark.parametrize(("offset", "is_warned"), [(2, False), (4, True)])

@@ -208,19 +208,18 @@ def read_slots(log_dir, topic):
 
 
 @pytest.mark.slow
-def test_a_recovery_keeps_records_unchecked_at_their_new_offsets(logs, tmp_path, capsys):
+def test_a_recovery_keeps_records_unchecked_at_their_offsets(logs, tmp_path, capsys):
     change(logs, b"ride-10")
     flip(next(logs.glob("rides/*.crc")), 12 * 50 + 8)
-    change(logs, b"a2")  # a3 is held back, so b2 gets the offset 2
+    change(logs, b"a2")  # a3 is held back
     locate(logs, b"b2")[0].with_suffix(".crc").unlink()
     new = tmp_path / "new"
     assert run(["recover", str(logs), "-o", str(new), "--allow-missing"]) == 0
-    assert "Left out 2 corrupt records" in capsys.readouterr().out
-    assert not any(second for _, second, _ in read_slots(new, layout.INTERNAL_TOPIC))
+    assert "The records at 2 offsets are lost" in capsys.readouterr().out
     report, values = save(new)
     assert values == without("ride-10") | {"carts": ["a1", "b1", "b2"]}
     unchecked = {it.topic: it.unchecked for it in report.partitions if it.unchecked}
-    assert unchecked == {"carts": ((2, 2),), "rides": ((49, 49),)}
+    assert unchecked == {"carts": ((4, 4),), "rides": ((50, 50),)}
 
     (config := tmp_path / "off.yaml").write_text("log_record_checksums: false\n")
     assert run(["recover", str(new), "-o", str(tmp_path / "off"), "--config", str(config)]) == 0

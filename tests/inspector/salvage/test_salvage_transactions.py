@@ -45,7 +45,7 @@ def damage(random, path):
 @pytest.mark.parametrize("seed", range(4))
 def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch):
     monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", fewest)
-    monkeypatch.setattr(extents, "_EXTENT_BYTES", 2048)
+    monkeypatch.setattr(extents, "EXTENT_BYTES", 2048)
     records = logs.history(Random(seed), 300, finish=False)
     logs.write(tmp_path / "logs", records, (0, 100, 101))
     report = salvage_with_report(str(tmp_path / "logs"), str(tmp_path / "saved"))
@@ -70,7 +70,7 @@ def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
         # With one byte, each record is a stretch of its own.
         for name, fewest, most in (("fast", 2, 4096), ("plain", 2**31, 1)):
             monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", fewest)
-            monkeypatch.setattr(extents, "_EXTENT_BYTES", most)
+            monkeypatch.setattr(extents, "EXTENT_BYTES", most)
             salvage_with_report(str(place / "logs"), str(place / name), fill_from=copies)
         assert read_files(place / "fast") == read_files(place / "plain"), seed
 
@@ -79,7 +79,7 @@ def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
 @pytest.mark.parametrize("seed", range(6))
 def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", 2)
-    monkeypatch.setattr(extents, "_EXTENT_BYTES", 512)
+    monkeypatch.setattr(extents, "EXTENT_BYTES", 512)
     random, key = Random(seed), (logs.TOPIC, 0)
     records = logs.history(random, 400, finish=False)
     kept = records[:200] + records[210:]

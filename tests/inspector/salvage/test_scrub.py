@@ -362,7 +362,7 @@ def test_a_recovery_says_what_it_has_chosen(logs, monday, tmp_path, capsys):
     assert "Restored 2 keys" in text
     (kept,) = json.loads((tmp_path / "new-report.json").read_text())["missing"]
     assert (kept["kind"], kept["count"]) == ("differing", 1)
-    assert "old offset 109 differs" in kept["details"][0]
+    assert "offset 109 differs" in kept["details"][0]
     with BlockingRuntime.start(str(tmp_path / "new"), NO_CHECKSUMS) as runtime:
         values = [record.payload for record in runtime.storage.partition("orders", 0).records()]
     assert [it for it in range(WRITTEN) if values[it] != order(it)] == [BACKED_UP - 1]

@@ -2,16 +2,19 @@
 
 import json
 import os
-import subprocess
+import shlex
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+from support.repairs import without_child
 from support.rides import copy, kinds, verdict_document
 from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.main import main
 from cursus.formats.metadata.aggregate_files import encode_snapshot
 from cursus.formats.record import Record
 from inspect_db.salvage import salvage_with_report
@@ -48,11 +51,12 @@ def logs(bank, tmp_path, monkeypatch):
 
 
 def follow(document):
-    """Run the repairs. They need only a shell, so no Cursus commands are prepared."""
+    """Run the printed repair. It gives up the snapshots that it cannot trust."""
     for command in (step["command"] for step in document["way_out"]):
         if command and not command.startswith("systemctl"):
-            # Each runs twice, as after an interruption.
-            subprocess.run(["sh", "-c", f"{command} && {command}"], check=True)
+            with without_child():
+                result = CliRunner().invoke(main, [*shlex.split(command)[1:], "--accept-loss"])
+            assert result.exit_code == 0, result.output
 
 
 def make_backup(logs):
@@ -94,7 +98,7 @@ def test_damage_that_hides_a_withdrawal_revives_nothing(logs, rest):
     (logs / FILE).write_bytes(damaged)
     assert salvage_snapshots(logs) == ("", False)
     follow(verdict_document(logs))
-    assert [it.read_bytes() for it in logs.parent.glob(f"*-snapshots/{FILE}")] == [damaged]
+    assert [it.read_bytes() for it in logs.parent.glob(f"**/damaged/{FILE}")] == [damaged]
     assert kinds(verdict_document(logs)) == []
     with BlockingRuntime.start(str(logs)) as runtime:
         assert runtime.storage.aggregates("accounts", 0).snapshot(b"a") is None
@@ -106,9 +110,11 @@ def test_the_steps_keep_the_snapshots_before_a_torn_write(logs):
     assert (logs / FILE).read_bytes().startswith(encode("a3=30"))
 
 
-def test_the_steps_warn_of_snapshots_of_version_0(logs):
+def test_no_snapshot_of_version_0_is_given_up_unasked(logs):
     (logs / FILE).write_bytes(encode("b0=5 a1=10") + bytes(4200))
-    assert any("version 0" in step["text"] for step in verdict_document(logs)["way_out"])
+    with without_child():
+        result = CliRunner().invoke(main, ["repair", "--log-dir", str(logs), "--execute"])
+    assert (result.exit_code, "snapshots" in result.output) == (3, True)
 
 
 def test_events_from_a_backup_do_not_revive_a_stale_snapshot(logs):

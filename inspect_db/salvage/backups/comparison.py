@@ -26,7 +26,7 @@ its end, that topic may be shorter than in the backup, or have new records at it
 ``(topic, partition number)``.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Final, Literal
@@ -35,6 +35,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats import timestamps
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
@@ -56,6 +57,7 @@ from inspect_db.salvage.backups.shared_records import (
     compare_logs,
     is_same_record,
 )
+from inspect_db.salvage.metadata.definitions import read_declared_topics
 from inspect_db.salvage.reading import extents
 from inspect_db.salvage.reading.log import Log
 
@@ -409,7 +411,15 @@ class Comparison:
     def _has_lost_records(self, topic: str) -> bool:
         """Is the topic damaged, or has a rebuild given up offsets that the backup may have?"""
         keys = self.backup_partitions.get(topic, ())
-        return topic in self._damaged_topics or any(map(self.may_have_given_up_records, keys))
+        # Without a valid manifest, the startup check does not miss the folder of a topic.
+        is_gone = topic in self._declared and not any(it in self.plan.partitions for it in keys)
+        is_damaged = topic in self._damaged_topics or is_gone
+        return is_damaged or any(map(self.may_have_given_up_records, keys))
+
+    @cached_property
+    def _declared(self) -> Mapping[str, TopicDefinition]:
+        """The directory's topics, also if only a salvage can read its manifest."""
+        return self.plan.manifest.by_name or read_declared_topics(self._evidence, self.plan) or {}
 
     def _compute_relation(self, topic: str) -> Relation:
         """Decide by lifecycle epochs, then by shared records, and last by groups and settings."""
@@ -487,7 +497,7 @@ class Comparison:
 
     def _find_comparable_groups(self, topic: str) -> list[GroupState]:
         """The groups of the topic in the backup, if the directory shows their fate."""
-        if topic == layout.INTERNAL_TOPIC or topic not in self.plan.manifest.by_name:
+        if topic == layout.INTERNAL_TOPIC or topic not in self._declared:
             return []
         return self._backup_groups_by_topic.get(topic, []) if self._continues_groups else []
 
@@ -583,7 +593,7 @@ class Comparison:
         Both manifests must declare it, and the directory's manifest must be up to date.
         """
         plan = self.plan
-        ours = plan.manifest.by_name.get(topic)
+        ours = self._declared.get(topic)
         theirs = self.backup.plan.manifest.by_name.get(topic)
         if theirs is None and may_fail_checksum(self.backup.plan.findings, layout.MANIFEST):
             theirs = ours  # the backup has lost its manifest, so its settings cannot object

@@ -10,7 +10,15 @@ from campaigns.incidents.advice_invariants import LOST, bounds
 from campaigns.incidents.exemptions import InAdvice
 
 #: The kinds of ``missing`` in the report of a recovery that are about lost records.
-MISSING_RECORDS = ("changed", "lost", "possibly_lost", "doubtful", "left_out")
+MISSING_RECORDS = (
+    "changed",
+    "lost",
+    "unknown_end",
+    "held_back",
+    "possibly_lost",
+    "doubtful",
+    "left_out",
+)
 
 
 def the_commands_agree(scenario, verdict, operator, outcome):
@@ -22,11 +30,12 @@ def the_commands_agree(scenario, verdict, operator, outcome):
 
 
 def announces_doubt(verdict, operator):
-    """Does a verdict without lost records say that ``recover`` will warn? Ask before the steps."""
-    recovers = any(" recover " in (step["command"] or "") for step in verdict["way_out"])
+    """Does a verdict without lost records say that a command will warn? Ask before the steps."""
+    recovers = verdict["remedy"] in {"rebuild", "recover"}
     if not recovers or any(row["measure"] in LOST for row in verdict["impact"]):
         return False
-    return "`recover` will warn" in " ".join(operator.verdict("--all").split())
+    text = " ".join(operator.verdict("--all").split())
+    return "`recover` will warn" in text or "`cursus repair` will warn" in text
 
 
 def the_result_is_predicted(verdict, announces_doubt, report):

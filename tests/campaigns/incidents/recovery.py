@@ -157,7 +157,7 @@ class Operator:
         done = subprocess.run(
             ["sh", "-c", command], capture_output=True, text=True, timeout=300, check=False, **where
         )
-        output = (done.stdout + done.stderr)[-500:]
+        output = (done.stdout + done.stderr)[-800:]
         assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {output}"
         return done.stdout
 

@@ -46,13 +46,16 @@ def no_record_moves(scenario, outcome, operator, counts):
 
 
 def read_lost_offsets(operator):
-    """Return the rows of the SQL table, if the steps have repaired the directory."""
+    """Return the ranges that SQL shows as given up, if the operator has accepted a loss."""
     if not operator.refusal:
         return []  # then nothing may be lost, which another invariant checks
     operator.run("inspect-db build logs --config cursus.json -o lost.db")
     with closing(sqlite3.connect(operator.work / "lost.db")) as database:
-        query = "SELECT topic, partition, first_offset, last_offset FROM lost_offsets"
-        return database.execute(query).fetchall()
+        columns = "topic, partition, first_offset, last_offset"
+        starts = f"SELECT {columns} FROM removals WHERE cause = 'accepted_loss'"
+        rows = database.execute(starts).fetchall()
+        KeptOffsets.LOST_START.applies(rows)
+        return rows + database.execute(f"SELECT {columns} FROM lost_offsets").fetchall()
 
 
 def each_lost_offset_stays_empty(scenario, outcome, operator, listed, counts):
@@ -64,7 +67,7 @@ def each_lost_offset_stays_empty(scenario, outcome, operator, listed, counts):
         where, at = entry[:2], scenario.ledger.records[entry]
         is_hidden = entry in scenario.hidden.records
         if any(row[:2] == where and row[2] <= at <= row[3] for row in listed):
-            counts["lost records in lost_offsets"] += 1
+            counts["lost records that SQL lists"] += 1
             continue
         if KeptOffsets.BEFORE_A_TRUNCATION.applies(scenario.revived and entry.topic == "offers"):
             continue

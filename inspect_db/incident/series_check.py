@@ -68,7 +68,9 @@ def _compare(salvage: DirectorySalvage) -> dict[str, Any]:
     if comparison.has_only_other_logs:
         return {"kind": "other_store"}
     leftovers, removals = list_leftovers(salvage, after_filling=False), list_removals(salvage)
-    if scrub.repaired or any(it.taken.total() for it in salvage.backup_use.values()):
+    # A differing record does not count, because this copy may have the version that was repaired.
+    has_filled_gaps = any(it.taken.total() for it in salvage.backup_use.values())
+    if has_filled_gaps or scrub.restored:
         return {"kind": "restorable"}
     deliberate = [it for it in removals if it.was_removed_on_purpose]
     has_more = any(it not in deliberate for it in leftovers) or scrub.doubts_directory

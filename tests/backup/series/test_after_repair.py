@@ -169,3 +169,22 @@ def test_an_older_backup_repairs_a_rebuilt_segment(nights, shop):
     shop.change(b"ride 3-1", b"ride 9-1")
     assert repair("--log-dir data --from backups --execute")[0] == 0
     assert shop.read("rides") == [it for it in shop.ledger["rides"] if it != b"ride 4-0"]
+
+
+def test_a_second_rebuild_reports_only_its_own_loss(nights, shop):
+    """The first loss takes the record of a transaction, and leaves its marker."""
+    shop.work(2)
+    zero_record(shop, "payments", 0)
+    lose_end(shop, "rides")
+    (shop.log_dir / JOURNAL).unlink()
+    give_up()
+    shop.work(0)
+    zero_record(shop, "payments", 3)
+    report = salvage_with_report("data", "saved")
+    assert [(it.topic, gap.first) for it in report.partitions for gap in it.lost] == [
+        ("payments", 24)
+    ]
+    assert [it.epoch for it in report.incomplete_transactions if it.certainty == "certain"] == [12]
+    give_up()
+    payments = [it for it in shop.read("payments") if it.startswith(b"pay-")]
+    assert payments == [b"pay-%d" % it for it in range(20) if it not in {0, 12}]

@@ -70,7 +70,7 @@ def _compare(salvage: DirectorySalvage) -> dict[str, Any]:
     leftovers, removals = list_leftovers(salvage, after_filling=False), list_removals(salvage)
     # A differing record does not count, because this copy may have the version that was repaired.
     has_filled_gaps = any(it.taken.total() for it in salvage.backup_use.values())
-    if has_filled_gaps or scrub.restored:
+    if has_filled_gaps or scrub.put_back or scrub.restored:
         return {"kind": "restorable"}
     deliberate = [it for it in removals if it.was_removed_on_purpose]
     has_more = any(it not in deliberate for it in leftovers) or scrub.doubts_directory

@@ -5,23 +5,18 @@ broker, a rebuild leaves out the snapshots that the damage puts in doubt.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from cursus import layout
-from cursus.catalogue.findings import Finding
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
-from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition
 from inspect_db.check.classification import find_zeroed_snapshots
 from inspect_db.check.steps import PlannedStep
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.incident.way_out import CommandContext
-
-_VERSION_ZERO: Final = bytes(8)
-_PIECE_BYTES: Final = 1 << 20
+from inspect_db.salvage.metadata.snapshots import may_hide_withdrawal
 
 
 def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep]:
@@ -93,7 +88,7 @@ def _find_damaged_later_files(damage: Damage) -> dict[str, Partition]:
 def _find_damaged_files(damage: Damage) -> dict[str, Partition]:
     """Return the partition of each damaged file. A write that a crash has torn is no damage."""
     torn = (item for item in damage.faults if item.code == "snapshot_record_torn")
-    paths = {item.path for item in torn if _may_hide_withdrawal(damage.salvage.evidence, item)}
+    paths = {item.path for item in torn if may_hide_withdrawal(damage.salvage.evidence, item)}
     paths.update(item.path for item in find_zeroed_snapshots(damage.plan))
     paths.update(item.path for item in damage.salvage.scrub.snapshot_differences)
     return _find_damaged_later_files(damage) | {
@@ -102,18 +97,6 @@ def _find_damaged_files(damage: Damage) -> dict[str, Partition]:
         if (path := layout.aggregate_path(*key, layout.FileKind.AGGREGATE_SNAPSHOTS)) in paths
         and not damage.is_orphan(key[0])
     }
-
-
-def _may_hide_withdrawal(evidence: Evidence, torn: Finding) -> bool:
-    """Do the bytes that a broker would truncate contain the version of a withdrawal?
-
-    After a damaged length field, the whole rest of a file looks like one torn snapshot.
-    """
-    with evidence.open(torn.path) as file:
-        return any(
-            _VERSION_ZERO in file.pread(_PIECE_BYTES + len(_VERSION_ZERO), start)
-            for start in range(torn.position or 0, file.size, _PIECE_BYTES)
-        )
 
 
 def _warn_of_initial_states(partitions: Sequence[Partition]) -> str:

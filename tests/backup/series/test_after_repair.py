@@ -51,6 +51,12 @@ def lose_groups(shop):
     (shop.log_dir / JOURNAL).unlink()
 
 
+def lose_last_commits(shop):
+    log = max(shop.segments(INTERNAL_TOPIC), key=os.path.getsize)
+    overwrite(log, log.stat().st_size - 900, bytes(900))
+    (shop.log_dir / JOURNAL).unlink()
+
+
 def give_up(options="--no-backups"):
     status, said = repair(f"--log-dir data {options} --execute --accept-loss")
     assert status == 0, said
@@ -73,9 +79,10 @@ def read_all(shop):
         (lambda shop: lose_end(shop, "rides"), False),
         (lambda shop: zero_record(shop, "carts", 3), True),  # the later events are held back
         (lose_groups, False),
+        (lose_last_commits, False),
         (lambda shop: overwrite(shop.log_dir / JOURNAL, 100, bytes(30)), False),
     ],
-    ids=["record", "end", "event", "groups", "journal"],
+    ids=["record", "end", "event", "groups", "commits", "journal"],
 )
 def test_the_night_after_the_printed_repair_is_good(nights, shop, accident, is_kept):
     shop.work(2)
@@ -160,6 +167,17 @@ def test_a_backup_of_another_history_gives_nothing(nights, shop):
     give_up()
     assert "NOTHING TO REPAIR" in repair("--log-dir data --from other --execute")[1]
     assert shop.read("rides") == shop.ledger["rides"][:16]
+
+
+def test_a_group_that_has_passed_the_restored_records_is_named(nights, shop):
+    with shop.running() as storage:
+        storage.register_group("audit", "rides", 1)
+    zero_record(shop, "rides", 1)
+    give_up()
+    with shop.running() as storage:
+        storage.commit_offsets("audit", "rides", {0: 9})
+    status, said = repair("--log-dir data --from backups --execute")
+    assert (status, '"audit"' in said, "billing" in said) == (0, True, False), said
 
 
 def test_an_older_backup_repairs_a_rebuilt_segment(nights, shop):

@@ -70,8 +70,10 @@ class RebuildChoice:
         if self.has_lost_only_starts():
             needs_more = self._context.is_read_only or damage.orphan_topics or damage.topic_copies
             return bool(needs_more)
+        # A start cuts off a torn snapshot, and keeps the earlier ones, which a rebuild would doubt.
+        faults = [it for it in self._remaining_faults if it.code != "snapshot_record_torn"]
         return bool(
-            select_damage(self._remaining_faults)
+            select_damage(faults)
             or self._forecast.may_lack_records()
             or self._are_groups_or_snapshots_damaged()
             or classification.is_manifest_outdated(damage.findings_by_kind)

@@ -7,7 +7,17 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
-from support.repairs import SECOND, here, made, open_storage, overwrite, read_bytes, zero_block
+from campaigns.incidents.invariants import consume_all
+from support.repairs import (
+    SECOND,
+    here,
+    made,
+    open_storage,
+    overwrite,
+    read_bytes,
+    repair,
+    zero_block,
+)
 
 from cursus import layout
 from cursus.backup.repair.install import install_logs
@@ -30,10 +40,10 @@ def put_back(*copies):
     """Put records back if that cures all damage, and return the plan."""
     with ExitStack() as stack:
         ours, *others = (stack.enter_context(LogDirectory.at(it)) for it in ("log", *copies))
-        repair = check_repair(ours, find_originals(ours, ScannedLogs.read(ours), others), None, 0)
-        if repair.is_possible:
-            install_logs(Durable(), ours, repair, os.path.abspath("archive"))
-    return repair
+        found = check_repair(ours, find_originals(ours, ScannedLogs.read(ours), others), None, 0)
+        if found.is_possible:
+            install_logs(Durable(), ours, found, os.path.abspath("archive"))
+    return found
 
 
 def list_damage():
@@ -147,6 +157,13 @@ def test_no_event_comes_back_whose_version_a_new_one_has_taken(versions):
     (item,) = put_back("copy").damage
     assert (item.code, EVENTS.exists()) == ("event_versions_reused", False)
     assert "offset 2 would hide the acknowledged event at offset 5" in item.message
+    # The rebuild must not join the two histories either.
+    assert repair("--log-dir log --from copy --execute")[0] == 3
+    assert repair("--log-dir log --from copy --execute --accept-loss")[0] == 0
+    with open_storage() as storage:
+        found = consume_all(storage, ("accounts", 0))
+        events = [(it.aggregate_version, it.payload) for it in found if it.key == b"alice"]
+    assert events == [(1, b"old"), (2, b"old"), *((it, b"new") for it in versions)]
 
 
 @pytest.mark.parametrize("source_is", ["intact", "zeroed", "swapped"])

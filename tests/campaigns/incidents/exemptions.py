@@ -61,6 +61,7 @@ class AfterRestart(Exemption):
 class KeptOffsets(Exemption):
     NO_MANIFEST = "offsets change, because neither the directory nor a copy has a manifest"
     RESTORED_ORPHAN = "offsets change in a topic that the operator brings back with cursus restore"
+    REWRITTEN_COMMIT = "a record that no log has comes from the journal, without its old offset"
     UNSEEN_END = "new records will reuse lost offsets, because no file shows that the end is lost"
     UNSEEN_LOSS = "a lost offset is not listed, because no file shows its loss"
     LOST_START = "lost offsets are in removals, and not in lost_offsets, because they began a log"

@@ -38,6 +38,10 @@ def no_record_moves(scenario, outcome, operator, counts):
     known = old.keys() & outcome.offsets.keys()
     counts["surviving records whose offset was compared"] += len(known)
     moved = {it for it in known if outcome.offsets[it] != old[it]}
+    in_logs = {it for copy in scenario.copies for it in copy.ledger.records}
+    redone = {it for it in scenario.traces.absent() if scenario.traces.is_due(it)} - in_logs
+    beyond_all = (it for it in moved & redone if outcome.offsets[it] > max(old.values()))
+    moved = KeptOffsets.REWRITTEN_COMMIT.subtract(moved, beyond_all)
     restored = (it for it in moved if it.topic in scenario.wanted_back)
     if moved := KeptOffsets.RESTORED_ORPHAN.subtract(moved, restored):
         counts["surviving records that have MOVED"] += len(moved)

@@ -19,7 +19,7 @@ _NEW_GROUP = re.compile(r"Give the consumers of .* a new group\.")
 PRICES = (
     UNPROVEN_RISK,
     "give up this directory's offsets",
-    "add --execute if you accept it",
+    "which says how to accept that",
 )
 
 

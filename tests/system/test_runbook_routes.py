@@ -183,7 +183,7 @@ def read_bookings(client, group):
 @pytest.mark.slow
 @pytest.mark.parametrize(("new_partitions", "has_sent"), [(5, False), (1, True)])
 def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, has_sent, capfd):
-    save, restore, reset, append, move = read_steps("Merge saved and new events")
+    save, restore, _, append, move = read_steps("Merge saved and new events")
     first = 64 if has_sent else 1  # a new event can equal a saved one by chance
     new = [
         ("ann", first),
@@ -217,7 +217,7 @@ def test_the_events_of_a_recreated_topic_follow_the_saved_ones(new_partitions, h
                 shell(too_early)
             assert '"Merge saved and new events"' in capfd.readouterr().err
         shell(f"{save_new} 2>&1 | grep 'No loss was detected'")
-        shell("cursus topic delete orders --yes", restore, restore, reset)
+        shell("cursus topic delete orders --yes", restore, restore)
         assert read_bookings(client, "mail") == [("ann", 4), ("bob", 20)]
         shell(append.replace("|", "| head -n 3 |"), append, append, move, group="mail")
         assert ("add --skip-saved" in capfd.readouterr().err) != has_sent
@@ -398,7 +398,7 @@ def test_a_group_gets_the_records_that_it_missed_before_a_repair():
 @pytest.mark.slow
 def test_a_zeroed_sector_is_repaired_as_the_runbook_shows(capfd):
     blocks = examples(PAGE.with_name("runbook.md"))
-    preview, repair = (block for block, _ in blocks if block.startswith("cursus repair"))
+    preview, repair, *_ = (block for block, _ in blocks if block.startswith("cursus repair"))
     take_orders("log")
     shell("cursus backup --log-dir log -o backup")
     with serving("log"), sorted(Path("log/orders").glob("*.log"))[1].open("r+b", 0) as segment:

@@ -244,8 +244,7 @@ broker stops, and returns if the broker finds the loss again at startup. The
 **The end of `CursusDataMissing` does not mean that the data is back.** At startup, the broker can
 change the files that showed the loss, for example by creating a missing transaction journal. So
 save the warning that it logs then. A gap or a lost first segment is reported at every startup,
-until you recover or [accept the loss](runbook.md#accept-a-loss). If you keep a gap in the middle of
-a log, silence the alert for that topic.
+until you [repair the directory](runbook.md#repair-the-directory).
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
 [zeros](failures.md#zeros-after-a-power-cut) in a file of aggregate snapshots. Neither does
@@ -258,10 +257,10 @@ unreadable record: one with a wrong length or offset, one that cannot be decoded
 ends inside it. The broker logs each place once.
 A record that is damaged after it was read is usually found by the nightly backup. So is
 a closed segment that was cut exactly between two records, because reads skip the missing ones.
-The alert ends when you [recover or keep the record](runbook.md#a-record-is-corrupt), or when
+The alert ends when you [repair or keep the record](runbook.md#a-record-is-corrupt), or when
 retention removes it.
 
-`CursusPartitionBlocked` ends after a recovery, or when the topic is truncated or deleted. If
+`CursusPartitionBlocked` ends after a repair, or when the topic is truncated or deleted. If
 retention removes the records of the transaction, the consumers stay blocked until you restart the
 broker.
 

@@ -13,7 +13,6 @@ import pytest
 from server.running import free_port
 
 from cursus import layout
-from cursus.host import mounts
 from system.containers import hosts
 from system.containers.hosts import BACKUPS, DEPLOY, LOG_DIR
 
@@ -61,11 +60,11 @@ class Site:
         self.host, self.terminal = hosts.Host(image, folder, settings, **options), terminal
         self.host.write("shop.py", Path(__file__).with_name("shop.py").read_text())
         self.serve, self.options = "cursus serve", ""
+        text = (DEPLOY / "cursus.yaml").read_text()
+        for fixed, free in {"9000": port, "9080": self.health, "9100": metrics}.items():
+            text = text.replace(f": {fixed} ", f": {free} ")
+        self.host.write("cursus/cursus.yaml", text)
         if not self.host.container:
-            text = (DEPLOY / "cursus.yaml").read_text()
-            for fixed, free in {"9000": port, "9080": self.health, "9100": metrics}.items():
-                text = text.replace(f": {fixed} ", f": {free} ")
-            self.host.write("cursus/cursus.yaml", text)
             unit = (DEPLOY / "cursus.service").read_text()
             self.serve = re.search("^ExecStart=(.*)", unit, re.MULTILINE)[1]
             self.options = f" --config {CONFIG}"
@@ -103,13 +102,12 @@ def shop(shell, *calls):
 
 
 def follow(site, backup, *, by_verdict):
-    """Repair a changed record, and then recover from unchecked damage. Return that output."""
+    """Repair a changed record, and then rebuild after unchecked damage. Return that output."""
     data, backups = site.host.volumes.values()
     (night,) = (command + site.options for command in backup)
     with site.broker() as shell:
         shop(shell, ["begin"], ["order", 0, 400])
         shell.run(night)
-        (last_good,) = backups.glob("2*")
         assert shop(shell, ["order", 400, 800], ["bill", 500])[1] == ORDERS[:500]
     intact = (data / SEGMENT).read_bytes()
     (data / SEGMENT).write_bytes(intact.replace(b"order 0100", b"order 9100"))
@@ -117,10 +115,7 @@ def follow(site, backup, *, by_verdict):
         failure = shell.run(night, 1)
     assert "has changed since" in failure
 
-    enter, ask, repair, *recover = (
-        command.replace("2030-01-30T030000Z", last_good.name)
-        for command in documented("Repair the log directory")
-    )
+    repair, enter, ask = documented("Repair the log directory")
     if by_verdict:
         ask = re.search("inspect-db verdict .*", failure)[0]
     with site.host.shell(terminal=site.terminal) as shell:
@@ -138,27 +133,20 @@ def follow(site, backup, *, by_verdict):
     damaged = (data / SEGMENT).read_bytes()
     with site.host.shell(terminal=site.terminal) as shell:
         shell.run("cd /tmp")
-        page = shell.run(f"inspect-db verdict {LOG_DIR}", 5)
-        if mounts.find_volatile_storage(str(data)) != "in memory":
-            assert "/tmp is in memory, and /var/lib is not writable" in " ".join(page.split())
-            assert printed(page) == []
-        shell.run(enter)
-        stop, *steps, start = printed(shell.run(ask, 5))
+        stop, step, start = printed(shell.run(ask, 5))
         assert (stop, start) == ("systemctl stop cursus", "systemctl start cursus")
-        if by_verdict:
-            recover = steps
-        recovery, _ = map(shell.run, recover)
-    assert "RECOVERED COMPLETELY" in recovery
+        rebuild = shell.run(step if by_verdict else repair)
+    assert "REPAIRED:" in rebuild
 
     with site.broker() as shell:
         _, billed, stored = shop(shell, ["order", 800, 801], ["bill", 801], ["read"])
-        shell.run(f"{night} --new-series")
+        shell.run(night)
     assert stored == {"orders": ORDERS, "invoices": INVOICES}
     assert billed == ORDERS[500:]
-    (archive,) = backups.glob("*-archive")
+    (archive,) = backups.glob("cursus-repairs/cursus/rebuild-1/damaged")
     assert (archive / SEGMENT).read_bytes() == damaged
-    assert not list(backups.glob("*-unfinished"))
-    return recovery
+    assert not list(archive.parent.glob("*-unfinished"))
+    return rebuild
 
 
 def in_docker():
@@ -190,5 +178,5 @@ def test_on_fuse_from_a_terminal(image, tmp_path):
 
 @pytest.mark.full_size
 def test_with_a_share_as_the_second_volume(image, tmp_path):
-    recovery = follow(Site(image, tmp_path, fuse={BACKUPS: SHARE}), in_docker(), by_verdict=True)
-    assert recovery.startswith("WARNING: this file system has fixed modes")
+    rebuild = follow(Site(image, tmp_path, fuse={BACKUPS: SHARE}), in_docker(), by_verdict=True)
+    assert "WARNING: this file system has fixed modes" in rebuild

@@ -122,16 +122,16 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
 def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str]:
     """Return the topics that anyone can read and write, but that may have been protected before.
 
-    Suppose that ``orders`` had an ACL, and the manifest was destroyed. The recovery can only guess
-    its settings, and leaves it open. The recovery's report normally lists such topics. Without that
-    list, an open topic is suspect if the old manifest lacks it, and either the old directory has
-    its logs, or a recovery has written the whole source.
+    Suppose that ``orders`` had an ACL, and the manifest was destroyed. A recovery closes such a
+    topic, but one by a release before 0.34.0 has left it open. Its report normally lists such
+    topics. Without that list, an open topic is suspect if the old manifest lacks it, and either the
+    old directory has its logs, or a translation has written the whole source.
     """
     if old is None or new is None:
         return []
     after = policies_by_topic(new.manifest.by_name.values())
     checkpoints = (item.producers.checkpoint for item in new.partitions.values())
-    # If the restore command is the only producer, a recovery has written the whole source.
+    # If the restore command is the only producer, a translation has written the whole source.
     producers = {name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers}
     restored = producers == {RESTORE_PRODUCER}
     unverified = set(after) if restored else {topic for topic, _ in old.partitions}

@@ -34,8 +34,7 @@ _COMMAND_HINTS: Final = {
         for name in names.split()
     },
     "check": "To check a log directory, run `inspect-db verdict`.",
-    "repair": "To repair a log directory, run `inspect-db verdict`. Its steps use `cursus repair` "
-    "or `inspect-db recover`.",
+    "repair": "To repair a log directory, run `cursus repair`.",
     "restore": "To restore a backup, run `cursus replace`. "
     "To load salvaged records into a broker, run `cursus restore`.",
     "validate": "To check a backup, run `cursus-storage backup validate`.",

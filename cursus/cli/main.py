@@ -74,8 +74,8 @@ class _Program(Commands):
 def main() -> None:
     """Run a Cursus broker, or send commands to one.
 
-    To examine or recover the files of a broker, use `inspect-db`. To check a backup or archive an
-    orphaned topic, use `cursus-storage`.
+    To examine the files of a broker, use `inspect-db`. To check a backup or archive an orphaned
+    topic, use `cursus-storage`.
     """
 
 

@@ -4,11 +4,11 @@
 it looks up the current offsets, checks that the move is allowed, and prints it. With ``--execute``,
 it then joins the group, commits the offsets and reads them back.
 
-The file is the ``positions.json`` of a recovery, which has copied the records of damaged logs into
-new logs and so renumbered them. Its offsets are right only for those new logs. So the file also
+The file is the ``positions.json`` of a restore or a translation, which has copied records into new
+logs and so renumbered them. Its offsets are right only for those new logs. So the file also
 describes the last restored record of each partition, and is rejected if the broker's record
-differs. If the recovery has committed offsets itself, their groups may already be running, and
-have nothing left to move.
+differs. Groups whose offsets that command has committed itself may already be running, and have
+nothing left to move.
 """
 
 import os

@@ -1,8 +1,8 @@
 """Check that a ``positions.json`` belongs to the logs that a broker has now.
 
-``cursus offset reset --from`` calls this before it commits anything. Each recovery renumbers the
-records. So the offsets of another recovery point at other records, and a group that is moved too
-far can never go back. The file has a digest of the last record of each partition for this check.
+``cursus offset reset --from`` calls this before it commits anything. Each restore or translation
+renumbers the records. So the offsets of another one point at other records, and a group that is
+moved too far can never go back. The file has a digest of each partition's last record for this.
 
 ``cursus restore`` writes ``positions.json``. It has the offset at which each group should continue
 in the restored logs.

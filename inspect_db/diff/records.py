@@ -162,7 +162,7 @@ def _find_other_checksums(a: list[_Segment], b: list[_Segment]) -> set[object]:
 def _choose_reuse(histories: Histories, topic: str) -> Reuse:
     if topic in histories.reset:
         return "always"
-    # A recovery changes the producer of each record, and can change its offset, but not its time.
+    # A translation changes the producer of each record, and can change its offset, but no time.
     return "time" if topic in histories.rewritten else "content"
 
 

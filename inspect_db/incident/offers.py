@@ -231,8 +231,8 @@ def _offer_whole_salvage(
     """Offer to save all records of a backup."""
     text = (
         f"{_ACTIONS['other_history']} {backup.label} is from another history, for example from "
-        "before a recovery, which renumbers records. It is therefore unknown whether the directory "
-        "has all its records. After a recovery, take a new backup and pass that one."
+        "before a recovery with new offsets. It is therefore unknown whether the directory has all "
+        "its records. After such a recovery, take a new backup and pass that one."
     )
     if absent := sorted(item.topic for item in leftovers if item.kind == "absent"):
         text += f" The directory does not include {format_names(absent)}."

@@ -60,7 +60,7 @@ _HOST_FIXES: Final = {
 }
 _OVERDUE: Final = "Overdue segments"
 _OPTIONAL: Final = "Optional steps"
-_RENUMBERED: Final = "Offsets can change, because a recovery renumbers the records."
+_RENUMBERED: Final = "Offsets can change, because this recovery renumbers the records."
 _COUNTED: Final = "These figures count application records, without transaction markers."
 _LOST_GROUPS: Final = (
     "If a whole group is lost, its consumers read their topics from the beginning."

@@ -74,7 +74,7 @@ def summarize_history(connection: SqlConnection) -> HistorySummary | None:
     elif not gaps:
         (since,) = connection.execute(_FIRST_RECORD).fetchone()
     used, left_out, records = counts
-    # A recovery begins a new history, and so takes nothing out of this one.
+    # A translation begins a new history, and so takes nothing out of this one.
     restores = list_restores(connection, Scope(since=since)) if since else []
     undone = [it for it in restores if it.kind != "recovery"]
     return HistorySummary(used, left_out, records, gaps, since, describe_restores(undone))

@@ -171,7 +171,7 @@ def test_a_consumer_without_proof_of_its_offset_outlasts_a_restart_but_no_recove
         for consumer in consumers:
             with pytest.raises(NotFound, match="was deleted or truncated") as raised:
                 consumer.get(30)
-            assert ("wait until the operator" in str(raised.value)) == bool(consumer.inner.group)
+            assert ("operator has restored" in str(raised.value)) == bool(consumer.inner.group)
 
 
 def test_a_consumer_notices_a_second_recovery(site):

@@ -183,14 +183,14 @@ def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[
         found = Restorable()
     if found.has_superseded:
         yield (
-            "Old backups that predate a recovery were not compared, because it has renumbered the "
-            "records. Keep them if that recovery has reported a loss, or has not used them."
+            "Old backups that predate a recovery with new offsets were not compared. Keep them if "
+            "that recovery has reported a loss, or has not used them."
         )
         if found == Restorable(has_superseded=True):
             return
     if found.records:
         records = format_quantity(found.records, "record")
-        yield f"A recovery with the old backups could still restore {records}."
+        yield f"A repair with the old backups could still restore {records}."
     if found.changed:
         changed = format_quantity(found.changed, "record or snapshot", "records or snapshots")
         yield (
@@ -200,7 +200,7 @@ def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[
     if found.has_more or found.has_removed:
         yield (
             "The old backups may have records that the log directory lacks, for example of a "
-            "deleted topic, or ones that a recovery has reported as lost. Keep them until you have "
+            "deleted topic, or ones that a repair has reported as lost. Keep them until you have "
             "checked your data."
         )
     lacks_records = bool(found.records or found.has_more)

@@ -1,9 +1,9 @@
 """Notice that the commits of a running consumer's group have gone back.
 
 A restored backup takes back commits together with the results of their records. A member must then
-end, because it would go on without those results. A recovery also leaves a group without offsets,
-but keeps the results. So a member restores the commits of its own partitions, if it has proved that
-there was a recovery, and if it knows its last commit for certain.
+end, because it would go on without those results. A recovery with new offsets can leave a group
+without any, but keeps the results. So a member restores the commits of its own partitions, if it
+has proved that there was such a recovery, and if it knows its last commit for certain.
 
 The broker answers 0 both for a lost commit and for a partition that the group has never read. In a
 partition that a member gains, it would read everything again, and its commits would keep the

@@ -1,7 +1,7 @@
 """Read and write ``positions.json``, which has the consumer offsets in a restored broker.
 
-A restore renumbers records, so ``cursus restore`` and ``inspect-db recover`` write the new offset
-of each group's next record to this file.
+``cursus restore`` renumbers records, and so does a translation by ``inspect-db recover``. They
+write the new offset of each group's next record to this file.
 
 ::
 

@@ -1,11 +1,11 @@
-"""Set aside the backups that are proven to predate an earlier recovery.
+"""Set aside the backups that are proven to predate an earlier translation.
 
-Operators pass all their backups. A recovery rewrites and renumbers every record, so a backup from
-before it looks like another history, whose records the directory may lack. Such a backup is
+Operators pass all their backups. A translation rewrites and renumbers every record, so a backup
+from before it looks like another history, whose records the directory may lack. Such a backup is
 *superseded*, and not used at all, if another backup (the *successor*) shows what became of it::
 
     old backup   a b # c            # is a transaction marker
-    successor    A B C D e f        a recovery has written the records in capitals
+    successor    A B C D e f        a translation has written the records in capitals
     directory    A B C D e f g h
 
 All of these must hold. Otherwise the old backup is used and reported like any other.

@@ -88,7 +88,7 @@ def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, his
     (offer,) = verdict_document(new, history / "old")["offers"]
     assert (offer["kind"], offer["records"]) == ("other_history", 20 + 10 + 10)
     assert "unknown whether the directory has all its records" in offer["text"]
-    assert "renumbers records" in offer["text"]
+    assert "with new offsets" in offer["text"]
     assert "take a new backup" in offer["text"]
     assert 'The directory does not include "carts".' in offer["text"]
     follow({"way_out": [offer]})

@@ -237,7 +237,11 @@ class Operator:
         assert status in {0, 3, -signal.SIGKILL}, f"the repair exits with {status}: {screen[-500:]}"
         if status == 3:
             assert "--accept-loss" not in command, f"the repair asks again: {screen}"
-            assert _without_lock(copy_of(self.logs)) == before, "a refusal has changed files"
+            after = _without_lock(copy_of(self.logs))
+            changed = sorted(it for it in before | after if before.get(it) != after.get(it))
+            if self.killed:  # each run first removes the unarmed guard that a killed one has left
+                changed = [it for it in changed if it in after or not it.startswith(layout.GUARD)]
+            assert not changed, f"a refusal has changed {changed}, after {self.killed}"
             self.refusal = screen
             (accepting,) = re.findall(r"cursus repair .*--accept-loss.*", screen)
             return [{"command": accepting, "owner": False}, *rest]

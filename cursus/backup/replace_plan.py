@@ -179,16 +179,16 @@ def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iter
         yield f"The command will leave {paths.log_dir} empty."
     elif not executing:
         yield f"The command will copy {paths.source} into {paths.log_dir}."
-    if replacement.marked_tails:
+    if marked_tails := replacement.source.marked_tails:
         yield (
-            f"In {paths.source}, {describe_marked_tails(replacement.marked_tails)}. The command "
+            f"In {paths.source}, {describe_marked_tails(marked_tails)}. The command "
             "will leave out what a broker would remove there at startup."
         )
     if replacement.ignored_files:
         names = format_names(replacement.ignored_files)
         yield f"The command will leave these unrelated files in place: {names}."
-    if replacement.left_out:
-        names = format_names(replacement.left_out)
+    if replacement.source.left_out:
+        names = format_names(replacement.source.left_out)
         yield f"The command will skip these files, which no broker reads: {names}."
 
 
@@ -424,7 +424,7 @@ def _describe_retention(
 ) -> Iterator[str]:
     """Yield the records that retention would delete soon after the broker starts."""
     config = replacement.config or DEFAULTS
-    expiring = retention_forecast.count_expiring(new, replacement.source_times, config, now_ns)
+    expiring = retention_forecast.count_expiring(new, replacement.source.times, config, now_ns)
     # Round up to whole seconds.
     seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
     span = (

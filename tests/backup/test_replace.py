@@ -511,7 +511,7 @@ def test_every_command_that_finishes_the_job_keeps_the_configuration(here, monke
         raise OSError(errno.EIO, "the disk has failed")
 
     Path("broker.yaml").write_text("log_retention_hours: -1\n")
-    monkeypatch.setattr("cursus.backup.replace.Replacement._move_into_place", fail)
+    monkeypatch.setattr("cursus.backup.replace_install.move_into_place", fail)
     command = (
         f"cursus replace --log-dir {here}/log --with {here}/backup --archive {here}/archive "
         f"--config {here}/broker.yaml --execute"

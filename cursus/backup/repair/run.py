@@ -152,7 +152,7 @@ class _Run:
                 built = self._child.build(folder.new_dir)
                 job = stack.enter_context(self._replace(folder, Rebuilt(decision.plan, built.plan)))
                 # Only the new files show the age of the records that come back from copies.
-                losses = [*built.losses, *self._list_unread(job.new, job.source_times)]
+                losses = [*built.losses, *self._list_unread(job.new, job.source.times)]
                 if self._needs_consent(losses):
                     return self._ask(decision, intention, losses)
                 unused_build.pop_all()

@@ -7,17 +7,13 @@ records a repair therefore only start the comparison. Its result decides what ma
 The inspector makes that comparison, in a child process (``inspect_db.incident.series_check``).
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
-from cursus import layout
-from cursus.evidence.fs.files import open_file
 from cursus.evidence.restores import read_restore_history
-from cursus.formats.metadata import log_start
 from cursus.formats.recovery.restore_history import was_only_rebuilt
 from cursus.host.processes import start_child
 from cursus.storage.errors import reason
@@ -45,31 +41,6 @@ def was_rebuilt_since(old: Path, new: Path) -> bool:
     """Does ``new`` record a rebuild since the copy ``old``, but no restore and no new offsets?"""
     before, after = (read_restore_history(str(it)) for it in (old, new))
     return was_only_rebuilt(before=before, after=after)
-
-
-def was_repaired_since(old: Path, new: Path) -> bool:
-    """Does ``new`` record a rebuild or an accepted lost start since the copy ``old``?"""
-    if read_restore_history(str(old)) != read_restore_history(str(new)):
-        return was_rebuilt_since(old, new)
-    return any(
-        end > _read_accepted_end(old / path)
-        for path in _list_start_records(new)
-        if (end := _read_accepted_end(new / path))
-    )
-
-
-def _list_start_records(directory: Path) -> Iterator[Path]:
-    for path in (it.relative_to(directory) for it in directory.glob("*/*")):
-        if layout.classify(path.parts, directory=False).kind is layout.FileKind.START_RECORD:
-            yield path
-
-
-def _read_accepted_end(path: Path) -> int:
-    """Return the offset after the last accepted loss of a start record, or 0."""
-    with suppress(OSError), open_file(str(path)) as file:
-        if record := log_start.decode(file.pread(log_start.MAX_BYTES, 0)):
-            return max((it.end for it in record.removals if it.cause == "accepted_loss"), default=0)
-    return 0
 
 
 def measure_surplus(old: Path, new: Path) -> Surplus:

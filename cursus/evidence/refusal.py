@@ -18,7 +18,6 @@ import msgspec
 from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.live_copy import BACKUP, CURRENT
-from cursus.formats.metadata import log_start
 from cursus.replay.interfaces import Evidence
 
 REFUSAL: Final = "refusal.json"
@@ -57,7 +56,7 @@ def find_standing_losses(copy: Path, evidence: Evidence) -> dict[str, str]:
         if path.endswith("/"):
             logs = filter(layout.is_log_name, (it.name for it in (backup / path).glob("*")))
             return any(is_lost(path + name) for name in logs)
-        return not (continues_copy(backup, path, evidence) or _is_accepted(path, evidence))
+        return not continues_copy(backup, path, evidence)
 
     return {path: reason for path, reason in losses.items() if is_lost(path)}
 
@@ -82,17 +81,3 @@ def continues_copy(backup: Path, path: str, evidence: Evidence) -> bool:
         starts = range(0, copied.size, _CHUNK_BYTES)
         chunks = ((min(_CHUNK_BYTES, copied.size - start), start) for start in starts)
         return all(copied.pread(*chunk) == present.pread(*chunk) for chunk in chunks)
-
-
-def _is_accepted(path: str, evidence: Evidence) -> bool:
-    """Is this a segment whose loss the operator has accepted?"""
-    name = layout.classify(tuple(path.split("/")), directory=False)
-    if name.topic is None or name.partition is None or name.base is None:
-        return False
-    record_path = layout.topic_file(name.topic, layout.start_file_name(name.partition))
-    if evidence.get(record_path) is None:
-        return False
-    with evidence.open(record_path) as file:
-        record = log_start.decode(file.pread(log_start.MAX_BYTES, 0))
-    removals = record.removals if record else ()
-    return any(it.cause == "accepted_loss" and it.first <= name.base < it.end for it in removals)

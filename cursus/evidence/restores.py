@@ -11,7 +11,6 @@ from msgspec import structs
 from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.formats.recovery.restore_history import MAX_BYTES, LostRange, decode_lost
-from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan
 
 
@@ -38,17 +37,16 @@ def list_lost_ranges(
     for (topic, number), partition in plan.partitions.items():
         key = topic, plan.find_lifecycle_epoch(topic), number
         known = recorded.get(key, [])
-        ranges = [*_list_expired(partition.log, known)]
+        ranges: list[LostRange] = []
+        for it in partition.log.removals:
+            if it.cause == "accepted_loss":
+                ranges += _add_times(LostRange(*key, it.first, it.end - 1, "missing", now), known)
+            # A recreated topic has the name and epoch of the old one, but its own start record.
+            elif it.has_lost_offsets or it.cause == "unknown":
+                ranges += _clip(known, it.first, it.end - 1)
         for loss in partition.log.lost_offsets:
             ranges += _add_times(LostRange(*key, *loss, now), known)
         yield from _join(ranges)
-
-
-def _list_expired(log: CheckedLog, known: Sequence[LostRange]) -> Iterator[LostRange]:
-    for removal in log.removals:
-        # A recreated topic has the name and epoch of the old one, but a start record of its own.
-        if removal.has_lost_offsets or removal.cause == "unknown":
-            yield from _clip(known, removal.first, removal.end - 1)
 
 
 def _add_times(lost: LostRange, known: Sequence[LostRange]) -> Iterator[LostRange]:

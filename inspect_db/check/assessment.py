@@ -41,7 +41,7 @@ Precision = Literal["exact", "at_least", "at_most", "unknown"]
 #: What cures a directory, and so what ``cursus repair`` does with it:
 #:
 #: * ``none``: no command is needed. A start may still finish what a crash has interrupted.
-#: * ``in_place``: put records back from copies, or note the lost start of a log.
+#: * ``in_place``: put records back from copies.
 #: * ``rebuild``: build and install a directory with the same offsets.
 #: * ``recover``: only a clean bootstrap helps, which gives the records new offsets.
 #: * ``by_hand``: a person must first take the verdict's steps, or restore a backup.

@@ -83,7 +83,7 @@ class Damage:
         return sum(len(loss.blocked_events) for loss in self.losses.values())
 
     def has_lost_only_start(self, topic: str) -> bool:
-        """Would accepting the loss at the start of its logs end all alarms about this topic?"""
+        """Are all alarms about this topic due to a loss at the start of its logs?"""
         definition = self.salvage.settings_of_topics.get(topic)
         if definition is None or definition.event_sourcing:
             return False

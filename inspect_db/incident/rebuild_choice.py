@@ -67,9 +67,6 @@ class RebuildChoice:
         damage = self._damage
         if not self._salvage.keeps_offsets or classification.find_live_archive(self._plan):
             return False  # the broker's own directory may have all that a live archive lacks
-        if self.has_lost_only_starts():
-            needs_more = self._context.is_read_only or damage.orphan_topics or damage.topic_copies
-            return bool(needs_more)
         # A start cuts off a torn snapshot, and keeps the earlier ones, which a rebuild would doubt.
         faults = [it for it in self._remaining_faults if it.code != "snapshot_record_torn"]
         return bool(
@@ -83,19 +80,6 @@ class RebuildChoice:
 
     def _are_groups_or_snapshots_damaged(self) -> bool:
         return self._offsets.is_replay_behind() or snapshot_repair.has_damage(self._damage)
-
-    def has_lost_only_starts(self) -> bool:
-        """Is all the damage before the start of logs? Their start records can hold such a loss."""
-        damage = self._damage
-        topics = damage.name_suspects(select_damage(self._remaining_faults))
-        if not topics or not all(map(damage.has_lost_only_start, topics)):
-            return False
-        return not (
-            any(it.lost_after_end for it in self._forecast.losses.values())
-            or any(it.holes for key, it in damage.losses.items() if key[0] not in topics)
-            or self._salvage.staleness.affects_any_log
-            or self._are_groups_or_snapshots_damaged()
-        )
 
     @cached_property
     def _remaining_faults(self) -> list[Finding]:

@@ -108,10 +108,9 @@ def add_searches(
 
 def add_repair(repair: Sequence[PlannedStep], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Put the steps of a ``repair`` in front of the ``steps`` that the repaired directory needs."""
-    # A repair in place goes by the names on disk. It also notes lost starts, so it runs only once.
+    # A repair in place goes by the names on disk.
     repair = [*(item for item in steps if item.kind == "rename"), *repair]
-    commands = {item.command for item in repair} - {None}
-    rest = [item for item in steps if item.kind != "stop" and item.command not in commands]
+    rest = [item for item in steps if item.kind not in {"stop", "rename"}]
     if all(item in {START, _RESTART_FAILED} for item in rest):
         return add_restart(repair)
     if _RESTART_FAILED in rest:

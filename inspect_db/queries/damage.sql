@@ -5,9 +5,8 @@
 --   its file, so no broker reads it, but `inspect-db dump` shows it. A `damaged` record cannot be
 --   decoded. A `corrupt` record does not match its checksum, so a broker does not serve it.
 --   Damaged and unreachable records at the end of a log may never have been acknowledged.
---   Lost first segments are `missing` too, until an operator makes them an `accepted_loss`. That is
---   no longer a problem, so it comes from the table `removals`, and is not in the table `damage`.
---   The offsets that a repair has given up are no problem either: see the table `lost_offsets`.
+--   Lost first segments are `missing` too. The offsets that a repair has given up are no longer a
+--   problem: see the table `lost_offsets`.
 -- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,
@@ -16,13 +15,7 @@ select
     first_offset,
     last_offset,
     records
-from (
-    select topic, partition, kind, first_offset, last_offset, records from damage
-    union all
-    select topic, partition, cause, first_offset, last_offset, last_offset - first_offset + 1
-    from removals
-    where cause = 'accepted_loss'
-)
+from damage
 where :topic is null
    or topic = :topic
 order by topic, partition, first_offset

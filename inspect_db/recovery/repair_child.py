@@ -120,8 +120,6 @@ class RepairInspector:
         )
         with progress.stage("choosing the remedy"):
             found = assess(evidence, plan, config, context)
-        if found.remedy == "in_place" and (not found.repair or found.repair.gaps):
-            self._require_readable_copies()
         steps = enumerate(found.assessment.way_out, 1)
         repair = found.repair if found.remedy == "in_place" else None
         return Decision(

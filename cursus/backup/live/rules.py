@@ -141,8 +141,6 @@ class Rules:
         self.lost_files = dict(self._list_lost_files())
         #: The logs that are refused unless a repair has mended them, each with the reason.
         self.doubts: dict[str, str] = {}
-        #: Has the copy logs whose loss an operator has accepted?
-        self.has_given_up_logs = False
 
     # -- topics --------------------------------------------------------------------------
 
@@ -286,9 +284,7 @@ class Rules:
         # Retention removes the index first, so an index without its log is proof enough.
         unknown = {log for log, cause in causes.items() if cause == "unknown"}
         lost |= {log for log in unknown if layout.index_of_log(log) in files}
-        accepted = {log for log, cause in causes.items() if cause == "accepted_loss"}
-        self.has_given_up_logs = not accepted.isdisjoint(old.files)
-        still_absent = self.lost_files.keys() - files.keys() - accepted
+        still_absent = self.lost_files.keys() - files.keys()
         refuse_losses(dict.fromkeys(lost, _GONE) | {it: self.lost_files[it] for it in still_absent})
         # If the copy has followed a broker that keeps start records, one of them has vanished along
         # with these logs. That is no known loss, so it is not remembered.

@@ -1,4 +1,4 @@
-"""Put records back into the logs that have lost them, and note the lost start of a log.
+"""Put records back into the logs that have lost them.
 
 The inspector has chosen this remedy and the copies. Its open files cannot come through a pipe, so
 this module finds the records again, for which it reads only the damaged logs.
@@ -16,7 +16,6 @@ from cursus.evidence import confirm
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.patched_view import PatchedView
 from cursus.evidence.repair.lost_records import ScannedLogs
-from cursus.evidence.repair.originals import RecordRange
 from cursus.evidence.repair.passed_records import find_passed_records
 from cursus.evidence.repair.plan import Repair, check_repair, find_originals
 from cursus.evidence.repair_messages import Decision
@@ -36,16 +35,10 @@ class PutBack:
     passed: Sequence[PassedRange]
 
     @property
-    def lost_starts(self) -> list[RecordRange]:
-        """The offsets before the start of a log, which are given up."""
-        return self.repair.list_lost_starts()
-
-    @property
     def is_whole(self) -> bool:
         """Does it cure everything? The files may have changed since the inspector saw them."""
         repair = self.repair
-        has_obstacle = bool(repair.damage or repair.originals.unmatched)
-        return not has_obstacle and list(repair.gaps) == self.lost_starts
+        return not (repair.damage or repair.originals.unmatched or repair.gaps)
 
     @property
     def archives_logs(self) -> bool:
@@ -65,8 +58,6 @@ class PutBack:
     def install(self, disk: Durable, archive: str) -> None:
         """Change the locked directory. Raises ``EditError`` and ``OSError``."""
         install.install_logs(disk, self.evidence, self.repair, archive)
-        for key in dict.fromkeys(it.key for it in self.lost_starts):
-            install.accept_lost_start(disk, self.repair.plan, key)
 
 
 @contextmanager

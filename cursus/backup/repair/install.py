@@ -12,8 +12,6 @@ from dataclasses import replace
 from itertools import count, zip_longest
 from typing import Final
 
-import msgspec
-
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.editing import EditError, locate_temporary, replace_file
@@ -24,24 +22,15 @@ from cursus.evidence.fs.read_buffer import read_exactly
 from cursus.evidence.repair.originals import RepairedLog
 from cursus.evidence.repair.plan import Repair
 from cursus.evidence.scan.vectorized import scan_segment
-from cursus.formats.metadata import log_start
-from cursus.formats.metadata.log_start import StartRecord
 from cursus.formats.segment import compaction_marker
 from cursus.host.attributes import Attributes
 from cursus.host.mounts import nearest_existing
 from cursus.host.room import shares_free_space
 from cursus.replay.changed_records import ChangedRecords, open_checksums
-from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import ByteSource, Evidence
-from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import Durable, discard
 
 _CHUNK_BYTES: Final = 1 << 20
-_REMNANTS: Final = {
-    layout.FileKind.SEGMENT_INDEX,
-    layout.FileKind.SEGMENT_CHECKSUMS,
-    layout.FileKind.COMPACTION_MARKER,
-}
 #: The errors of a file system or a pair of them on which this hard link is not possible.
 _NO_LINK: Final = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP, errno.ENOSYS})
 
@@ -94,30 +83,6 @@ def _install_marker(disk: Durable, log: str, size: int) -> None:
         file.append(compaction_marker.encode())
         file.fsync()
     trees.sync_folders(disk, os.path.dirname(log))
-
-
-def accept_lost_start(disk: Durable, plan: Plan, key: PartitionKey) -> None:
-    """Note in a start record that the operator gives up the lost offsets before the log."""
-    log, folder = plan.partitions[key].log, os.path.join(plan.log_dir, key[0])
-    # What is left of the lost segments would keep up the alarm. Until the record is written, it
-    # still shows the loss, so the same command can finish after an interruption.
-    for name in os.listdir(folder):
-        parsed = layout.classify((key[0], name), directory=False)
-        is_before_log = parsed.partition == key[1] and (parsed.base or 0) < log.log_start
-        if parsed.kind in _REMNANTS and is_before_log:
-            disk.unlink(os.path.join(folder, name))
-    trees.sync_folders(disk, folder)
-    removals = tuple(
-        msgspec.structs.replace(it, cause="accepted_loss") if it.cause == "lost" else it
-        for it in log.removals
-    )
-    record = StartRecord(lifecycle_epoch=plan.find_lifecycle_epoch(key[0]), removals=removals)
-    path = os.path.join(folder, layout.start_file_name(key[1]))
-    model = os.lstat(os.path.join(plan.log_dir, layout.MANIFEST))
-    with replace_file(disk, path, model) as file:
-        file.append(log_start.encode(record))
-        file.fsync()
-    trees.sync_folders(disk, folder)
 
 
 def _list_chunks(file: ByteSource) -> Iterator[tuple[int, int]]:

@@ -84,10 +84,7 @@ def ask_for_consent(request: Request, decision: Decision, plan: Iterable[str]) -
 
 def announce_put_back(request: Request, found: PutBack) -> Iterator[str]:
     """Yield the headline and the records, for a run that has not stopped."""
-    if not found.repair.originals.logs:
-        headline = "LOSS ACCEPTED" if request.execute else "LOSS CAN BE ACCEPTED"
-        yield f"{headline}: no record comes back into {request.log_dir}, and all offsets stay."
-    elif request.execute:
+    if request.execute:
         yield f"REPAIRED: put {_count_put_back(request, found)}. All offsets are as they were."
     else:
         what = _count_put_back(request, found)
@@ -97,16 +94,8 @@ def announce_put_back(request: Request, found: PutBack) -> Iterator[str]:
 
 def describe_put_back(request: Request, found: PutBack) -> Iterator[str]:
     """Yield what a run that stops would have done."""
-    if found.repair.originals.logs:
-        yield f"The repair would put {_count_put_back(request, found)}:"
-        yield from _list_rows(_list_ranges(found))
-
-
-def list_lost_starts(found: PutBack) -> Iterator[str]:
-    """Yield the loss of a repair in place."""
-    if found.lost_starts:
-        yield "These offsets at the start of a log are lost:"
-        yield from _list_rows(found.lost_starts)
+    yield f"The repair would put {_count_put_back(request, found)}:"
+    yield from _list_rows(_list_ranges(found))
 
 
 def advise_on_put_back(

@@ -112,10 +112,7 @@ class _Run:
             archive = places.choose_archive(request, self._log_dir, moved=found.archived_bytes)
             found.require_space(archive)
             times = {it.path: it.mtime_ns for it in found.repair.view.entries}
-            losses = [
-                *map(safe_line, report.list_lost_starts(found)),
-                *self._list_unread(found.repair.plan, times),
-            ]
+            losses = [*self._list_unread(found.repair.plan, times)]
             if self._needs_consent(losses):
                 return self._ask(decision, report.describe_put_back(request, found), losses)
             if request.execute:

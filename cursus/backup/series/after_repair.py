@@ -35,7 +35,7 @@ def list_unreviewed(
     """Return the backups from before a repair that no good run has compared with its result."""
 
     def predates_repair(member: Member) -> bool:
-        return surplus.was_repaired_since(Path(request.folder, member.name), Path(new.path))
+        return surplus.was_rebuilt_since(Path(request.folder, member.name), Path(new.path))
 
     if request.new_series or not all(map(predates_repair, references[:1])):
         return []

@@ -113,16 +113,6 @@ class Repair(NamedTuple):
         """Is there something to repair, and does that cure all damage?"""
         return bool(self.originals.logs) and not self.damage
 
-    def list_lost_starts(self) -> list[RecordRange]:
-        """Return the gaps that the start record of their log can hold."""
-        return [
-            gap
-            for gap in self.gaps
-            if (partition := self.plan.partitions.get(gap.key))
-            and gap.last < partition.log.log_start
-            and any(it.cause == "lost" for it in partition.log.removals)
-        ]
-
     def list_unproven_ends(self) -> list[PartitionKey]:
         """Checksums are not synced, so only a clean stop shows that they list all of a lost end."""
         logs = (it for it in self.originals.logs if it.was_short)

@@ -1,7 +1,8 @@
 """Decide where a rebuilt log begins, and where it continues.
 
-It begins where retention has left it, or after a lost start. It continues at its old end if the
-files prove that end. Otherwise it jumps, so that no new record takes the offset of a lost one.
+It begins where retention has left it, so a lost start gets loss records, which a backup can still
+replace. It continues at its old end if the files prove that end. Otherwise it jumps, so that no new
+record takes the offset of a lost one.
 """
 
 from collections.abc import Iterator
@@ -11,11 +12,10 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.formats.metadata.log_start import Removal, StartRecord
+from cursus.formats.segment.loss_record import Loss
 from cursus.replay.checks.lost_end import MAX_LOST_OFFSETS
 from cursus.replay.clean_stop import may_checkpoints_lag
 from inspect_db.failure import Failure
-from inspect_db.recovery.rebuild.log_records import ChosenRecords
-from inspect_db.recovery.rebuild.log_segments import list_old_bases
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.reading.log import Log
 from inspect_db.salvage.reading.log_end import explain_unproven_end
@@ -25,29 +25,23 @@ from inspect_db.salvage.reading.problems import list_known_ends
 END_MARGIN: Final = 10_000_000
 
 
-def find_start(log: Log, chosen: ChosenRecords, *, has_events: bool) -> int:
-    """Return the first offset. A lost start needs no loss records if a start record explains it."""
-    if log.files.internal:
-        return 0
-    if has_events:  # a later start would let an aggregate begin at any version
-        return chosen.floor
-    first_offsets = chosen.extents["offset"][:1].tolist()
-    return max(chosen.floor, min([*list_old_bases(log, chosen.extents), *first_offsets], default=0))
+def explain_start(
+    log: Log, start: int, *, has_snapshots: bool
+) -> tuple[tuple[Removal, ...], list[Loss]]:
+    """Return the removals below ``start``, and the losses that they accept.
 
-
-def list_removals(log: Log, chosen: ChosenRecords, start: int) -> tuple[Removal, ...]:
-    """Explain the offsets below ``start``. Whoever installs the log accepts the lost ones."""
-    floor = min(chosen.floor, start)
+    Such a loss is final, because retention has removed later records.
+    """
     known = StartRecord(lifecycle_epoch=0, removals=tuple(log.gap_classifier.removals))
-    removals = list(known.list_below(floor))
-    if floor < start:
-        removals.append(Removal(floor, start, "lost"))
     # Retention removes only events that a snapshot covers, so without any they are lost too.
-    lacks_snapshots = log.definition and log.begins_at_snapshots and chosen.snapshots == []
-    return tuple(
-        structs.replace(it, cause="accepted_loss") if it.cause == "lost" or lacks_snapshots else it
-        for it in removals
-    )
+    lacks_snapshots = log.definition and log.begins_at_snapshots and not has_snapshots
+    removals, losses = [], []
+    for it in known.list_below(start):
+        is_lost = it.cause == "lost" or lacks_snapshots
+        removals.append(structs.replace(it, cause="accepted_loss") if is_lost else it)
+        if is_lost:
+            losses.append(Loss(it.first, it.end - 1, "missing"))
+    return tuple(removals), losses
 
 
 def find_jump(directory: DirectorySalvage, log: Log, appended: int) -> int | None:

@@ -149,13 +149,15 @@ def test_events_whose_versions_are_taken_stay_in_a_backup_that_is_kept(nights, s
 
 
 @pytest.mark.parametrize("is_suspect", [False, True])
-def test_a_backup_with_an_accepted_lost_start_is_kept(nights, shop, is_suspect):
+def test_a_backup_puts_back_a_start_that_was_given_up(nights, shop, is_suspect):
     shop.remove("rides", 0)
     if is_suspect:
         assert nights.run() == "suspect"
     give_up()
-    assert nights.run(day=3, keep=1) == "good", nights.output
-    assert (nights.names(), nights.names("series-2030-01-03T030000Z")) == ("3 series-3", "1")
+    assert nights.run(day=3, keep=1) == "unchecked", nights.output
+    assert repair("--log-dir data --from backups --execute")[0] == 0
+    assert shop.read("rides") == shop.ledger["rides"]
+    assert nights.run(day=4, keep=1) == "good", nights.output
 
 
 def test_a_backup_of_another_history_gives_nothing(nights, shop):

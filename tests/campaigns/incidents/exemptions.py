@@ -64,7 +64,6 @@ class KeptOffsets(Exemption):
     REWRITTEN_COMMIT = "a record that no log has comes from the journal, without its old offset"
     UNSEEN_END = "new records will reuse lost offsets, because no file shows that the end is lost"
     UNSEEN_LOSS = "a lost offset is not listed, because no file shows its loss"
-    LOST_START = "lost offsets are in removals, and not in lost_offsets, because they began a log"
     REUSED_BEFORE = "an old offset names another record, because a broker had reused it before"
     BEFORE_A_TRUNCATION = "offsets name other records, because the files predate a truncation"
     UNREAD_EXPIRES = "a whole repair needs consent, because unread records are due to expire"

@@ -56,10 +56,7 @@ def read_lost_offsets(operator):
     operator.run("inspect-db build logs --config cursus.json -o lost.db")
     with closing(sqlite3.connect(operator.work / "lost.db")) as database:
         columns = "topic, partition, first_offset, last_offset"
-        starts = f"SELECT {columns} FROM removals WHERE cause = 'accepted_loss'"
-        rows = database.execute(starts).fetchall()
-        KeptOffsets.LOST_START.applies(rows)
-        return rows + database.execute(f"SELECT {columns} FROM lost_offsets").fetchall()
+        return database.execute(f"SELECT {columns} FROM lost_offsets").fetchall()
 
 
 def each_lost_offset_stays_empty(scenario, outcome, operator, listed, counts):

@@ -99,7 +99,7 @@ HISTORIES = {
     "expire 0, lose 10": (["expired", "missing"], 10, None),
     "lose 0, expire 10": (["missing", "expired"], 20, "retention has removed later records"),
     "lose 10, expire 0": (["expired", "missing"], 10, None),
-    "lose 0, accept": (["accepted_loss"], 10, "An operator has accepted their loss"),
+    "lose 0, expire 10, accept": (["accepted_loss", "expired"], 20, None),
     "lose 0, lose record": (["unknown"], 10, "No broker has recorded why"),
 }
 

@@ -305,19 +305,18 @@ def expire_first_segment(site):
         storage.retain("t", 0)
 
 
-def test_expired_records_stay_away_and_a_lost_start_is_accepted(site):
+def test_expired_records_stay_away_and_a_lost_start_can_come_back(site):
     backup = site.fill([10] * 4, retention_hours=24 * 3650).back_up()
     expire_first_segment(site)
     shutil.copy(site.file(0, root=backup), site.file(0, "log.deleted"))
     site.remove(10)
     plan = site.rebuild()
-    assert (plan.start, plan.records, plan.losses) == (20, 20, ((10, 19, "missing"),))
+    assert (plan.start, plan.records, plan.losses) == (10, 20, ((10, 19, "missing"),))
     record = log_start.decode((site.log_dir / "t/partition_0.start").read_bytes())
-    assert [(it.end, it.cause) for it in record.removals] == [
-        (10, "retention"),
-        (20, "accepted_loss"),
-    ]
+    assert [(it.end, it.cause) for it in record.removals] == [(10, "retention")]
     assert site.list_served() == [*range(20, 40)]
+    assert site.rebuild(backup).losses == ()
+    assert site.list_served() == [*range(10, 40)]
 
 
 def test_a_compacted_segment_keeps_its_gaps_and_checksums(site):

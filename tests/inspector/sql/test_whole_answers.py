@@ -235,7 +235,7 @@ def test_only_the_start_record_says_why_first_segments_are_gone(world):
     check([(0, 9, "retention"), *lost, (20, 29, "retention")], lost)
     line = record.read_bytes().splitlines()[0].replace(b'"lost"', b'"accepted_loss"')
     record.write_bytes(log_start.encode(msgspec.json.decode(line, type=log_start.StartRecord)))
-    check([(0, 9, "retention"), *lost, (20, 29, "retention")], [(10, 19, "accepted_loss")])
+    check([(0, 9, "retention"), (10, 19, "lost"), (20, 29, "retention")], [])
     with inspect_db.open(path) as database:
         sql = "select cause, exceeded_limit, removed_at < '2999-01-01' from removals"
         assert database.sql(sql).rows == [
@@ -243,7 +243,7 @@ def test_only_the_start_record_says_why_first_segments_are_gone(world):
             ("accepted_loss", None, 1),
             ("retention", "retention_bytes=30000", 1),
         ]
-        assert "(retention, accepted loss)" in database.sql("select * from records").notes[0]
+        assert "(retention, accepted loss," in database.sql("select * from records").notes[0]
     assert "accepted loss" in Site({"a": path}).page("/-/cursus/a/topic/orders/0")
     assert "badge bad" not in Site({"a": path}).page("/-/cursus/a")
     record.unlink()

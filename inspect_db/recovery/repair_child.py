@@ -203,10 +203,10 @@ class RepairInspector:
 
 def _is_denied(path: str) -> bool:
     try:
-        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+        os.stat(path)
     except OSError as error:
         return isinstance(error, PermissionError)
-    return False
+    return not os.access(path, os.R_OK, effective_ids=True)
 
 
 def _choose_sources(question: Question) -> tuple[list[str], list[str]]:

@@ -21,6 +21,7 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import ConsumerResult
 from inspect_db.salvage.directory import DirectorySalvage
+from inspect_db.salvage.metadata.transactions import Journal
 from inspect_db.salvage.reading.log import Log
 from inspect_db.salvage.writing.times import fill_seconds
 
@@ -57,7 +58,11 @@ def _find_first_record_after_commit(
     log = directory.read_log(key)
     if (end := log.trusted_end) > checked.log.next_offset:
         return None  # a backup continues these very records
-    moment = min(_list_times_beyond(directory.plan.consumers, group, key, end), default=0)
+    times = (
+        *_list_times_beyond(directory.plan.consumers, group, key, end),
+        *_list_journal_times_beyond(directory.journal, group, key, end),
+    )
+    moment = min(times, default=0)
     if (start := _find_first_written_since(log, moment - _UNIX_EPOCH)) is None:
         return None
     start = max([start, *_list_ends_before_commit(directory, group, key, end)])
@@ -78,6 +83,16 @@ def _list_times_beyond(
                 yield from (it.began for it in snapshots if it.first[index] > end)
 
 
+def _list_journal_times_beyond(
+    journal: Journal, group: str, key: PartitionKey, end: int
+) -> Iterator[int]:
+    """Yield the times of such commits in transactions, which ``__consumer_offsets`` may lack."""
+    for commit in journal.commits.values():
+        staged = (it for it in commit.state.offsets if (it.topic, it.partition) == key)
+        if any(it.group == group and it.offset > end for it in staged):
+            yield commit.state.created_at
+
+
 def _list_ends_before_commit(
     directory: DirectorySalvage, group: str, key: PartitionKey, end: int
 ) -> Iterator[int]:
@@ -95,9 +110,11 @@ def _list_ends_before_commit(
 
 def _find_first_written_since(log: Log, unix_ns: int) -> int | None:
     """Return the first of the last offsets that may have been written since then, if any."""
-    entries = (log.evidence.get(it.ref.path) for it in log.own_segments if it.ref.size)
-    if not log.trusted_end or all(it and it.mtime_ns < unix_ns for it in entries):
+    files = ((it.ref.base, log.evidence.get(it.ref.path)) for it in log.own_segments if it.ref.size)
+    newer_bases = [base for base, file in files if not (file and file.mtime_ns < unix_ns)]
+    if not (log.trusted_end and newer_bases):
         return None
+    first = max(min(newer_bases), int(log.trusted_extents["offset"][0]))
     for index in reversed(range(len(log.trusted_extents))):
         extent = log.trusted_extents[index : index + 1]
         offsets = np.arange(extent["record_count"][0], dtype=np.uint64) + extent["offset"][0]
@@ -105,5 +122,5 @@ def _find_first_written_since(log: Log, unix_ns: int) -> int | None:
         fill_seconds(seconds, log, extent, offsets)
         earlier = offsets[(seconds != 0) & (seconds < max(unix_ns // timestamps.SECOND, 0))]
         if len(earlier):
-            return int(earlier[-1]) + 1
-    return int(log.trusted_extents["offset"][0])
+            return max(int(earlier[-1]) + 1, first)
+    return first

@@ -22,6 +22,8 @@ def outrun(logs, history):  # noqa: F811
     """Billing has read 25 of 30 rides. Then ``parts`` go back to the time of 20 rides."""
 
     def directory(*parts, late=()):
+        # A checksum has only the second, so the commits must be in a later one than the old rides.
+        time.sleep(max(int((history / "old" / SECOND).stat().st_mtime) + 1.05 - time.time(), 0))
         with BlockingRuntime.start(str(logs)) as runtime:
             for ride in range(15, 25):
                 bill(runtime.storage, ride)
@@ -55,10 +57,6 @@ def operator_of(directory):
     return operator
 
 
-def rides(first, stop):
-    return [b"ride-%d" % ride for ride in range(first, stop)]
-
-
 WITH_OFFSETS, ALONE = ("rides", layout.INTERNAL_TOPIC), ("rides",)
 
 
@@ -67,7 +65,7 @@ WITH_OFFSETS, ALONE = ("rides", layout.INTERNAL_TOPIC), ("rides",)
     [
         pytest.param(WITH_OFFSETS, [], [], marks=pytest.mark.full_size),
         (ALONE, [], []),
-        pytest.param(WITH_OFFSETS, LATE, rides(10, 20) + LATE, marks=pytest.mark.full_size),
+        pytest.param(WITH_OFFSETS, LATE, LATE, marks=pytest.mark.full_size),
         (ALONE, LATE, LATE),
     ],
 )

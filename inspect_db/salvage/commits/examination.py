@@ -16,10 +16,11 @@ from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
 from inspect_db.salvage.commits.missing_parts import (
     MissingPart,
     find_missing_parts,
+    find_unfinished_parts,
     overfill_ranges,
 )
 from inspect_db.salvage.commits.outcomes import prove_commits
-from inspect_db.salvage.commits.placement import place_copies
+from inspect_db.salvage.commits.placement import place_by_checksums, place_copies
 from inspect_db.salvage.commits.runs import insert_runs, iter_runs, select_runs
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.commits.suspects import Suspects
@@ -152,6 +153,11 @@ def _fill_from_journal(
     """Add the copies whose place is proven to a log, and to its runs in the survey."""
     try:
         placed = place_copies(log, parts, vanished, is_serial=survey.is_serial)
+        unfinished = find_unfinished_parts(log.key, survey.runs[log.key], survey.commits)
+        # A checksum is the stronger proof of an offset.
+        confirmed = place_by_checksums(log, unfinished)
+        by_offset = {it.offset: it for it in (*placed, *confirmed)}
+        placed = [by_offset[offset] for offset in sorted(by_offset)]
         if not (records := [it for it in placed if it.offset >= log.first_restorable]):
             return
         copies = JournalSegment(log.key, records)

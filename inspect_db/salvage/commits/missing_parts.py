@@ -63,6 +63,21 @@ def find_missing_parts(
     key: PartitionKey, runs: Runs, all_commits: Mapping[int, Commit], lost: LostRanges
 ) -> list[MissingPart]:
     """Compare the runs of a log with the commits that wrote to a partition of its name."""
+    parts = _find_parts(key, runs, all_commits)
+    return [it for it in parts if not (_is_still_to_be_written(it) or _has_expired(it, lost))]
+
+
+def find_unfinished_parts(
+    key: PartitionKey, runs: Runs, all_commits: Mapping[int, Commit]
+) -> list[MissingPart]:
+    """Return the ends of commits that the log may have lost, or may never have had."""
+    unfinished = {number: it for number, it in all_commits.items() if not it.is_finished}
+    return list(filter(_is_still_to_be_written, _find_parts(key, runs, unfinished)))
+
+
+def _find_parts(
+    key: PartitionKey, runs: Runs, all_commits: Mapping[int, Commit]
+) -> list[MissingPart]:
     commits = {number: it for number, it in all_commits.items() if key in it.records}
     present = group_runs(runs, list(commits))
     parts = [
@@ -76,7 +91,7 @@ def find_missing_parts(
             commit = commits[transaction]
             records = [*commit.records[key].values(), _make_marker(key, commit)]
             parts.append(MissingPart(transaction, commit, records, *bounds.find(transaction)))
-    return [it for it in parts if not (_is_still_to_be_written(it) or _has_expired(it, lost))]
+    return parts
 
 
 def overfill_ranges(parts: Iterable[MissingPart], lost: LostRanges, end: int) -> bool:

@@ -12,19 +12,30 @@ proven part goes back into the log only in these cases::
 * *Exact*: the parts, in a known order, have as many offsets and bytes as the range (``room``).
 * *Adjacent*: a run of the same transaction borders on the range. A commit has consecutive offsets,
   unless the logs show that the broker interleaved commits.
+
+If the journal does not call a commit finished, only checksums prove that the log ever had a part.
+Without them, its offsets may have been those of other records, so the part goes to the log's end.
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from itertools import pairwise
+from itertools import compress, islice, pairwise
 from operator import attrgetter
+from typing import Final
 
 from msgspec import structs
 
 from cursus.formats.record import Record
+from cursus.formats.segment.record_checksums import INTACT
+from inspect_db.salvage.backups.originals import check_copies
 from inspect_db.salvage.commits.lost_ranges import LostRange, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.room import Room
+from inspect_db.salvage.reading.extents import covers_offsets
+from inspect_db.salvage.reading.journal_segment import JournalSegment
 from inspect_db.salvage.reading.log import Log
+
+#: An unfinished commit is among the last writes, so only this many lost offsets are tried.
+_MAX_TRIED: Final = 10_000
 
 
 def place_copies(
@@ -48,6 +59,32 @@ def place_copies(
         for lost_range in sorted(by_range)
         for record in _arrange(log, lost_range, by_range[lost_range], is_serial=is_serial)
     ]
+
+
+def place_by_checksums(log: Log, parts: Sequence[MissingPart]) -> list[Record]:
+    """Return the records and markers of ``parts`` that match the checksums of lost offsets."""
+    if not (parts and log.files.listing.checksums):
+        return []
+    gaps = (it for it in reversed(log.gaps) if it.is_loss)
+    lost = (offset for gap in gaps for offset in range(gap.last, gap.first - 1, -1))
+    if not (tried := sorted(islice(lost, _MAX_TRIED))):
+        return []
+    placed: list[Record] = []
+    for part in parts:
+        firsts = [structs.replace(part.records[0], offset=offset) for offset in tried]
+        for first in _select_confirmed(log, firsts)[:1]:
+            records = _number_records(part.records, first.offset)
+            absent = (it for it in records if not len(log.slice_extents(it.offset, it.offset + 1)))
+            placed += _select_confirmed(log, list(absent))
+    return sorted(placed, key=attrgetter("offset"))
+
+
+def _select_confirmed(log: Log, records: Sequence[Record]) -> list[Record]:
+    if not records:
+        return []
+    copies = JournalSegment(log.key, records)
+    intact = check_copies(log, [copies], copies.extents)[INTACT]
+    return list(compress(records, covers_offsets(intact, copies.extents["offset"])))
 
 
 def _arrange(

@@ -15,7 +15,7 @@ Otherwise the log gets a *refusal*, a message that tells the operator why the ga
 broker has run on the gap, ``overtaken`` then takes back the records that conflict with newer ones.
 
 The offsets that an earlier rebuild has filled with loss records are filled under the same
-conditions, and under those of ``given_up``.
+conditions, and under those of ``given_up``. What it has left in a newer copy stays there.
 
 No records are copied here. A ``Log`` has a NumPy array of *extents*, byte ranges of segments whose
 records have consecutive offsets. Filling adds extents that point into the backup's files.
@@ -53,6 +53,7 @@ from inspect_db.salvage.reading.extents import (
 )
 from inspect_db.salvage.reading.frames import split_into_records
 from inspect_db.salvage.reading.log import Log, group_filled_ranges
+from inspect_db.salvage.reading.log_end import has_lost_end
 from inspect_db.salvage.reading.overtaken import withdraw_overtaken_copies
 
 _END: Final = layout.MAX_OFFSET
@@ -226,13 +227,24 @@ class _GapFiller:
     def fill_log(self) -> None:
         """Add the backup's records to each gap of the log, or note why not in ``refusals``."""
         log = self._log
-        extents_by_gap = []
-        compacted_gaps: list[Gap] = []
         # Unreadable bytes at the end may have held records beyond the known log end.
         lost_ranges = [
             (start, max(stop, self._find_tail_stop()) if stop >= log.end else stop)
             for start, stop in _list_lost_ranges(log)
         ]
+        self._fill_ranges(lost_ranges)
+        if self.backup_end <= log.end or self._explain_mismatch(log.end, _END):
+            return
+        # Checkpoints and commits show only a part of a lost end. But if other topics are behind
+        # too, the whole directory is older, and the further records do not belong to its state.
+        if has_lost_end(log) and self._comparison.topics_ahead <= {log.key[0]}:
+            self._fill_ranges([(log.end, self.backup_end)])
+        if self.backup_end > log.end:
+            log.longer_backup_ends[self.backup_name] = self.backup_end
+
+    def _fill_ranges(self, lost_ranges: Sequence[tuple[int, int]]) -> None:
+        log, extents_by_gap = self._log, []
+        compacted_gaps: list[Gap] = []
         for first, stop in lost_ranges:
             start = max(first, log.first_restorable)
             passed_stop = min(start, stop)
@@ -247,14 +259,17 @@ class _GapFiller:
             log.add_backup_extents(
                 self._backup_log.segments, extents, compacted_gaps + superseded_gaps
             )
-        # Records beyond the log end fill no gap. They are only noted, for the report.
-        if self.backup_end > log.end and not self._explain_mismatch(log.end, _END):
-            log.longer_backup_ends[self.backup_name] = self.backup_end
 
     def put_back(self, journal: Journal) -> bool:
         """Replace loss records with the backup's originals. Return whether there were any."""
         log, source, usable = self._log, self._backup_log, []
         for loss in log.given_up:
+            # A later state continues no log whose other files have gone on without it.
+            is_beyond_end = (
+                loss.reason == "unknown_end" and self._comparison.has_rolled_back_records
+            )
+            if loss.reason == "rolled_back" or is_beyond_end:
+                continue
             start, stop = max(loss.first, log.first_restorable), loss.last + 1
             extents = drop_loss_records(source.slice_extents(start, stop))
             if start < stop and len(extents) and not self._explain_mismatch(start, stop):

@@ -38,6 +38,7 @@ from cursus.formats import timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
+from cursus.formats.segment.loss_record import count_lost
 from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
@@ -322,11 +323,28 @@ class Comparison:
     @cached_property
     def is_backup_ahead(self) -> bool:
         """Does the backup have records past the directory's log end, in a ``same`` topic?"""
-        return any(
-            any(map(self._is_longer, keys)) and self.find_relation(topic) == "same"
+        return self.has_rolled_back_records or bool(self.topics_ahead)
+
+    @cached_property
+    def topics_ahead(self) -> set[str]:
+        """The ``same`` topics in which the backup has a longer log, apart from damaged ones."""
+        return {
+            topic
             for topic, keys in self.backup_partitions.items()
             if topic != layout.INTERNAL_TOPIC or not self._has_rebuilt_groups
-        )
+            if any(map(self._is_longer, keys)) and self.find_relation(topic) == "same"
+        }
+
+    @cached_property
+    def has_rolled_back_records(self) -> bool:
+        """Was the backup ahead when a rebuild ran? The logs have jumped beyond its ends since."""
+        for key in self.shared_keys:
+            ours, theirs = self.plan.partitions[key].log, self.backup.plan.partitions[key].log
+            for loss in (it for it in ours.lost_offsets if it.reason == "rolled_back"):
+                start, stop = max(loss.first, theirs.log_start), min(loss.last + 1, theirs.log_end)
+                if count_lost(theirs.lost_offsets, start, stop) < stop - start:
+                    return True
+        return False
 
     @cached_property
     def has_diverged(self) -> bool:

@@ -423,6 +423,43 @@ def test_decided_commits_are_finished_and_unproven_records_are_given_up(site):
         assert storage.transactions["open"].messages
 
 
+@pytest.mark.parametrize("has_checksums", [True, False])
+def test_only_checksums_prove_the_offsets_of_a_commit_that_looks_unfinished(site, has_checksums):
+    with site.fill([2]).running() as storage:
+        stage(storage, "pay", "open", "committing")
+        journal = (site.log_dir / layout.JOURNAL).read_bytes()
+        storage.finish_transaction("pay")  # the offsets 2 and 3
+        storage.publish("t", 0, [Record(payload=b"plain")])
+    (site.log_dir / layout.JOURNAL).write_bytes(journal)
+    site.remember().overwrite(0, 2, 3)
+    if not has_checksums:
+        site.file(0, "crc").unlink()
+    site.rebuild()
+    assert [it for it in site.list_served() if it > 1] == ([2, 4] if has_checksums else [4, 5])
+
+
+def test_a_second_rebuild_leaves_in_a_newer_copy_what_the_first_has_left(site):
+    shutil.copytree(site.fill([10]).log_dir, site.folder / "older")
+    with site.running():
+        site.write(20, 5, topic="t")
+    backup = site.back_up()
+    shutil.rmtree(site.log_dir)
+    (site.folder / "older").rename(site.log_dir)
+    site.overwrite(0, 3)
+    assert site.rebuild(backup).losses == ((10, 14, "rolled_back"), (15, JUMP - 1, "unknown_end"))
+    assert site.rebuild(backup).losses == ()
+    assert site.list_served() == [*range(10)]
+
+
+def test_the_first_rebuild_takes_all_of_a_lost_end_that_no_checkpoint_has_counted(site):
+    backup = site.fill([10]).back_up()
+    os.truncate(site.file(0), site.frames[4].position)
+    site.file(0, "crc").unlink()
+    (site.log_dir / "t" / layout.hwm_file_name(0)).write_bytes(b"7\n")
+    site.rebuild(backup)
+    assert site.list_served() == [*range(10)]
+
+
 def test_the_check_notices_what_a_writer_has_done_wrong(site):
     site.fill().overwrite(10, 12)
     with open_salvage(str(site.log_dir)) as opened:

@@ -6,7 +6,7 @@ server forks a process that runs the command in the same way as the installed sc
 A script passes on no signals. :class:`WarmProcess` is for a command that must receive them.
 
 With the variable ``WARM_BROKERS``, the server also forks the two private brokers of a recovery,
-and the inspector of a repair, whose imports take most of their time.
+and the inspector of a repair or a backup, whose imports take most of their time.
 """
 
 import atexit
@@ -54,6 +54,9 @@ IMPORTED_LATER = [
     "inspect_db.load",
     "inspect_db.salvage",
     "inspect_db.incident.assess",
+    "inspect_db.incident.series_check",
+    "inspect_db.check.upstream_config",
+    "cursus.backup.surplus",
     "inspect_db.sources.extract",
     "inspect_db.sources.archives",
     "inspect_db.sources.archive_origin",
@@ -157,7 +160,7 @@ class _WarmBroker(WarmProcess):
 
 
 def _fork_inspector(module: str, function: str):
-    """Stands in for the ``start_child`` of ``cursus repair``."""
+    """Stands in for the ``start_child`` of ``cursus repair`` and ``cursus backup``."""
     (from_child, stdout), (stdin, to_child), parent = os.pipe(), os.pipe(), os.getpid()
     if (pid := os.fork()) == 0:
         try:
@@ -180,7 +183,6 @@ def serve(address: str) -> None:
     for module in [*COMMANDS.values(), *IMPORTED_LATER]:
         importlib.import_module(module)
     gc.freeze()  # a collection in a child would copy every page
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)
         listener.listen()
@@ -192,12 +194,14 @@ def serve(address: str) -> None:
                 listener.close()
                 supervise(link)
             link.close()
+            with suppress(ChildProcessError):  # reaped children count in this process's CPU time
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
 
 
 def supervise(link: socket.socket) -> None:
     """Report the process ID of a command and then its exit status, and end this process."""
     try:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if (child := os.fork()) == 0:
             run(link)
         link.sendall(b"%d\n" % child)
@@ -221,7 +225,8 @@ def run(link: socket.socket) -> None:
     if "WARM_BROKERS" in os.environ:
         launcher = sys.modules["cursus.server.child_launcher"]
         launcher.subprocess = SimpleNamespace(Popen=partial(_WarmBroker, address))
-        sys.modules["cursus.backup.repair.inspector"].start_child = _fork_inspector
+        for parent in ("cursus.backup.repair.inspector", "cursus.backup.surplus"):
+            sys.modules[parent].start_child = _fork_inspector
     sys.stdin = open(0, encoding="utf-8", closefd=False)
     terminal = os.isatty(1)
     sys.stdout = io.TextIOWrapper(open(1, "wb", closefd=False), "utf-8", line_buffering=terminal)

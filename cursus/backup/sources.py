@@ -41,7 +41,8 @@ _NO_CUT: Final = (
     "a process has locked {0} but does not accept backup requests, so a backup could be "
     "inconsistent. If the broker is "
     "starting, try again when it is ready. If it runs in a container, run this command there. "
-    "If it is upstream's broker or refuses to start, stop it first"
+    "If it is upstream's broker or refuses to start, stop it first. If `cursus repair` or "
+    "`cursus replace` is running, wait for it"
 )
 _OTHER_VERSION: Final = (
     f"this command is Cursus {__version__}, and the broker runs another version. Restart the "

@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,10 @@ from support.forks import Child
 from support.repairs import (
     FIRST,
     SECOND,
+    WHOLE,
     assert_refused,
     change,
+    forbid_links,
     here,
     made,
     make_value,
@@ -35,7 +38,10 @@ from cursus.cli.main import main
 from cursus.evidence.copies import list_copies
 from cursus.host.room import DiskSpace
 from cursus.storage.disk.durable import Durable
+from cursus.storage.disk.locks import lock_log_directory
 from inspect_db.cli.program import run as inspect_db
+from inspect_db.recovery.rebuild.store import Rebuild
+from inspect_db.recovery.repair_child import RepairInspector
 
 __all__ = ["here", "made"]  # fixtures
 
@@ -227,3 +233,119 @@ def test_old_files_are_never_deleted_after_somebody_has_emptied_the_guarded_dire
     os.utime(SECOND)
     assert repair(ACCEPT)[0] == 0
     assert read_bytes(REBUILD / "damaged") == archived != {}
+
+
+# -- other processes ---------------------------------------------------------------------
+
+
+def run_meanwhile(monkeypatch, call, action):
+    """Run ``action`` once, when the inspector has answered ``call``."""
+    real = getattr(RepairInspector, call)
+
+    def answer(self, argument):
+        monkeypatch.setattr(RepairInspector, call, real)
+        found = real(self, argument)
+        action()
+        return found
+
+    monkeypatch.setattr(RepairInspector, call, answer)
+
+
+def test_a_broker_with_the_same_archive_keeps_the_files_that_it_has_archived_meanwhile(monkeypatch):
+    shutil.copytree("log", "other")
+    zero_block(Path("other/orders", SECOND.name))
+    damaged = read_bytes("other")
+    Path("log", layout.MANIFEST).unlink()
+    other = "--log-dir other --archive shared --execute --accept-loss"
+    run_meanwhile(monkeypatch, "preview", lambda: repair(other))
+    assert repair(WHOLE.replace("--archive archive", "--archive shared"))[0] == 0
+    assert read_bytes("shared/rebuild-1/damaged") == damaged
+    assert_lacks([])
+
+
+def test_a_build_in_progress_is_not_taken_for_an_abandoned_one(monkeypatch):
+    shutil.copytree("log", "other")
+    zero_block(Path("other/orders", FIRST.name))
+    zero_block(SECOND)
+    words, write = "--archive shared --execute --accept-loss", Rebuild.write
+
+    def write_beside_another_repair(self, log_dir):
+        monkeypatch.setattr(Rebuild, "write", write)
+        write(self, log_dir)
+        assert repair(f"--log-dir other {words}")[0] == 0
+
+    monkeypatch.setattr(Rebuild, "write", write_beside_another_repair)
+    status, said = repair(f"--log-dir log {words}")
+    assert status == 0, said
+    assert_lacks(range(13, 18))
+    assert_lacks(range(3, 8), "other")
+
+
+def test_a_directory_of_the_operator_in_the_archive_is_no_abandoned_build():
+    zero_block(SECOND)
+    shutil.copytree("old", "work/rebuild-trial/new")
+    assert repair(f"{ACCEPT} --archive work")[0] == 0
+    assert read_bytes("work/rebuild-trial/new") == read_bytes("old")
+
+
+def test_a_broker_that_starts_on_a_restored_backup_during_the_build_keeps_its_files(monkeypatch):
+    """Only such a directory is not locked from the beginning."""
+    zero_block(Path("fresh/orders", SECOND.name))
+    damaged = read_bytes("fresh")
+    Path("cursus.yaml").write_text("log_dir: fresh\n")
+    words = "--config cursus.yaml --execute --accept-loss"
+    with ExitStack() as broker:
+        run_meanwhile(
+            monkeypatch, "build", lambda: broker.enter_context(lock_log_directory("fresh"))
+        )
+        status, said = repair(words)
+    assert (status, "is using" in said, read_bytes("fresh")) == (1, True, damaged), said
+    assert repair(words)[0] == 0
+    assert_lacks(range(13, 18), "fresh")
+
+
+def test_the_series_neither_counts_nor_deletes_an_archive(monkeypatch):
+    monkeypatch.setattr(trees, "can_rename", lambda *_: False)
+    os.mkdir("series")
+    os.rename("old", "series/2020-01-01T030000Z")
+    Path("cursus.yaml").write_text("log_dir: log\nbackup_series_dir: series\n")
+    change(SECOND, 16)
+    damaged = read_bytes("log")
+    assert repair("--config cursus.yaml --execute --accept-loss")[0] == 0
+    night = CliRunner().invoke(main, "backup --log-dir log --series series --keep 1")
+    assert (night.exit_code, "cursus-repairs" in night.output) == (0, False), night.output
+    assert (len(list_copies("series")), read_bytes(f"series/{REBUILD}/damaged")) == (1, damaged)
+
+
+# -- the place of the log directory ------------------------------------------------------
+
+
+def test_a_linked_log_directory_keeps_its_link_and_its_lost_and_found():
+    zero_block(SECOND)
+    os.mkdir("log/lost+found")
+    Path("log/lost+found/#12").write_text("found")
+    os.symlink("log", "link")
+    Path("cursus.yaml").write_text("log_dir: link\n")
+    status, said = repair("--config cursus.yaml --execute --accept-loss")
+    assert (status, os.readlink("link"), os.listdir("log/lost+found")) == (0, "log", ["#12"]), said
+    assert_lacks(range(13, 18))
+
+
+def test_a_stray_file_stops_a_rebuild_before_it_writes_anything():
+    zero_block(SECOND)
+    Path("log/holiday.jpg").write_text("beach")
+    assert_refused("holiday.jpg", ACCEPT)
+    os.rename("log/holiday.jpg", "holiday.jpg")
+    assert repair(ACCEPT)[0] == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("can_link", [True, False])
+def test_root_gives_the_archive_of_a_put_back_to_the_broker(monkeypatch, can_link):
+    """Otherwise, the next repair by the broker's account could not use it."""
+    change(FIRST, 3)
+    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", "log"], check=True)
+    if not can_link:
+        forbid_links(monkeypatch)
+    assert repair()[0] == 0
+    assert {it.stat().st_uid for it in Path("archive").glob("**")} == {NOBODY}

@@ -97,6 +97,7 @@ def test_a_broker_comes_back_from_the_repository(site):  # noqa: F811
     bank.pass_day()
     site.run(f"MAX_TOPICS=many {NIGHT}", (1,))
     site.run("mkdir series/.cursus-backup-killed series/being-deleted series/live")
+    site.run("mkdir series/cursus-repairs")
     run_unit(site)
 
     site.run("rm -r logs series cache && mkdir logs series && systemctl start cursus")

@@ -6,7 +6,6 @@ after a crash, each log is either as damaged as before or whole, and no marker i
 
 import errno
 import os
-import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count, zip_longest
@@ -15,6 +14,7 @@ from typing import Final
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.editing import EditError, locate_temporary, replace_file
+from cursus.backup.repair.places import make_folder
 from cursus.console.progress import stage
 from cursus.evidence.fs.bad_blocks import read_with_zeros
 from cursus.evidence.fs.files import open_file
@@ -23,6 +23,7 @@ from cursus.evidence.repair.originals import RepairedLog
 from cursus.evidence.repair.plan import Repair
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.formats.segment import compaction_marker
+from cursus.host.access import find_log_owner
 from cursus.host.attributes import Attributes
 from cursus.host.mounts import nearest_existing
 from cursus.host.room import shares_free_space
@@ -107,10 +108,7 @@ def _verify_log(repair: Repair, log: RepairedLog, new_path: str) -> None:
 def _archive_log(disk: Durable, evidence: Evidence, path: str, archive: str) -> None:
     """Keep a damaged log. An earlier one of its name stays, and this one then gets a number."""
     folder = os.path.join(archive, os.path.dirname(path))
-    for name in (archive, folder):
-        if not os.path.lexists(name):
-            disk.make_directory(name)
-            Attributes[str](disk).set_mode(name, stat.S_IRWXU)
+    make_folder(disk, folder, evidence.log_dir)
     original = os.path.join(evidence.log_dir, path)
     for number in count(1):
         target = os.path.join(archive, path) + (f".{number}" if number > 1 else "")
@@ -146,6 +144,7 @@ def _copy_log(disk: Durable, evidence: Evidence, path: str, target: str) -> None
         with evidence.open(path) as source, disk.create(temporary) as file:
             for data in _read_damaged(source):
                 file.append(data)
+            Attributes[str](disk, find_log_owner(evidence.log_dir)).set_owner(temporary)
             file.fsync()
         disk.rename(temporary, target)
     except BaseException:

@@ -9,12 +9,17 @@ One archive serves all repairs of a log directory, and nothing in it is ever ove
               new/                 the rebuilt directory, until it is installed
 
 The default archive is the same in every run, so a rerun finds its work without a marker.
+Two brokers can share an archive, so a run locks the folder of its rebuild.
 """
 
 import os
+import re
 import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import chain, count
+from pathlib import Path
 from typing import Final
 
 from cursus import layout
@@ -26,6 +31,7 @@ from cursus.console.terminal import format_size
 from cursus.evidence import recovery_report
 from cursus.evidence.copies import list_copies
 from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.directory_lock import lock_folder
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.live_copy import find_side
 from cursus.evidence.output_places import why_unsuitable
@@ -42,6 +48,7 @@ _BACKUP_VOLUME: Final = "/var/backups/cursus"
 #: The level below this keeps ``list_copies`` from taking an archive for a backup.
 _ARCHIVES: Final = "cursus-repairs"
 _REBUILD: Final = "rebuild-"
+_REBUILD_NAME: Final = re.compile(f"{_REBUILD}[1-9][0-9]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,15 +92,40 @@ class RebuildFolder:
 def list_rebuilds(archive: str) -> list[RebuildFolder]:
     """Return the folders that exist."""
     names = sorted(os.listdir(archive)) if os.access(archive, os.R_OK | os.X_OK) else ()
-    return [RebuildFolder(os.path.join(archive, it)) for it in names if it.startswith(_REBUILD)]
+    return [
+        RebuildFolder(os.path.join(archive, it)) for it in filter(_REBUILD_NAME.fullmatch, names)
+    ]
 
 
 def choose_rebuild_folder(archive: str, log_dir: str) -> RebuildFolder:
     """Return the folder of a run that ended before it changed ``log_dir``, or else a new one."""
+    return next(_list_free_folders(archive, log_dir))
+
+
+@contextmanager
+def claim_rebuild_folder(
+    disk: Durable, archive: str, log_dir: str
+) -> Iterator[tuple[RebuildFolder, list[str]]]:
+    """Yield an empty folder that no other run can take, and the directories created for it."""
+    created = make_folder(disk, archive, log_dir)
+    for folder in _list_free_folders(archive, log_dir):
+        created += make_folder(disk, folder.path, log_dir)
+        with ExitStack() as lock:
+            try:
+                lock.enter_context(lock_folder(Path(folder.path)))
+            except BlockingIOError:
+                continue
+            if is_abandoned(folder, log_dir):  # another run may have used it before the lock
+                folder.clear(disk)
+                yield folder, created
+                return
+
+
+def _list_free_folders(archive: str, log_dir: str) -> Iterator[RebuildFolder]:
     abandoned = (it for it in list_rebuilds(archive) if is_abandoned(it, log_dir))
     folders = (RebuildFolder(os.path.join(archive, f"{_REBUILD}{number}")) for number in count(1))
     unused = (it for it in folders if not (os.path.lexists(it.path) or _is_in_history(it, log_dir)))
-    return next(chain(abandoned, unused))
+    return chain(abandoned, unused)
 
 
 def is_abandoned(folder: RebuildFolder, log_dir: str) -> bool:

@@ -50,7 +50,7 @@ def run_repair(
         if is_locked:
             stack.enter_context(lock_for_owner(log_dir, find_log_owner(log_dir)))
         child = stack.enter_context(inspector.start_inspector())
-        return _Run(request, log_dir, child, show, disk or Durable()).run(is_locked=is_locked)
+        return _Run(request, log_dir, child, show, disk or Durable(), is_locked).run()
 
 
 class _Run:
@@ -61,12 +61,13 @@ class _Run:
         child: Inspector,
         show: Callable[[str], object],
         disk: Durable,
+        is_locked: bool,
     ) -> None:
         self._request, self._log_dir, self._child = request, log_dir, child
-        self._show, self._disk = show, disk
+        self._show, self._disk, self._is_locked = show, disk, is_locked
 
-    def run(self, *, is_locked: bool) -> Outcome:
-        request = self._request
+    def run(self) -> Outcome:
+        request, is_locked = self._request, self._is_locked
         if folder := places.find_unfinished(request, self._log_dir, self._disk):
             return self._finish_installation(folder)
         if is_locked:
@@ -140,14 +141,14 @@ class _Run:
                 self._pass_on([*decision.incidents, *losses])
                 self._say(intention)
                 return self._conclude(decision, has_losses=bool(losses))
-        created = places.make_folder(self._disk, archive, log_dir)
-        created += places.make_folder(self._disk, folder.path, log_dir)
-        folder.clear(self._disk)
         with ExitStack() as stack:
+            claim = places.claim_rebuild_folder(self._disk, archive, log_dir)
+            folder, created = stack.enter_context(claim)
             with ExitStack() as unused_build:
                 unused_build.callback(self._remove_build, folder, created)
                 built = self._child.build(folder.new_dir)
-                job = stack.enter_context(self._replace(folder, Rebuilt(decision.plan, built.plan)))
+                rebuilt = Rebuilt(decision.plan, built.plan, self._is_locked)
+                job = stack.enter_context(self._replace(folder, rebuilt))
                 # Only the new files show the age of the records that come back from copies.
                 losses = [*built.losses, *self._list_unread(job.new, job.source.times)]
                 if self._needs_consent(losses):
@@ -171,7 +172,7 @@ class _Run:
             self._say(report.describe_unfinished(self._request))
             return Outcome.GOOD
         built = self._child.read_report(folder.new_dir)
-        with self._replace(folder, Rebuilt()) as job:
+        with self._replace(folder, Rebuilt(is_locked=self._is_locked)) as job:
             job.execute()
         return self._report_rebuild(folder, built, job, decision=None)
 

@@ -78,7 +78,7 @@ def list_notes(
     if not rebuilds:
         yield from _describe_lost_first_events(salvage, losses)
     yield from _describe_compacted_topics(salvage, losses)
-    yield from _describe_reused_offsets(salvage, losses)
+    yield from _describe_reused_offsets(salvage, losses, rebuilds=rebuilds)
 
 
 def list_notes_from_report(
@@ -98,24 +98,33 @@ def list_notes_from_report(
     lost_versions = find_lost_versions(salvage, losses)
     yield from _describe_aggregates(salvage, losses, lost_versions, rebuilds=True)
     yield from _describe_compacted_topics(salvage, losses)
-    yield from _describe_reused_offsets(salvage, ((it.topic, it.partition) for it in report.losses))
+    keys = ((it.topic, it.partition) for it in report.losses)
+    yield from _describe_reused_offsets(salvage, keys, rebuilds=True)
     yield from advise_on_incomplete(report.incomplete_transactions, salvage_dir)
 
 
 def _describe_reused_offsets(
-    salvage: DirectorySalvage, keys: Iterable[PartitionKey]
+    salvage: DirectorySalvage, keys: Iterable[PartitionKey], *, rebuilds: bool
 ) -> Iterator[str]:
     """Name the groups that are past a place where new records have replaced lost ones."""
     offset = "offset" if salvage.keeps_offsets else "old offset"
+    consequence = "it has skipped as many new ones, and must not process the lost ones again"
+    if rebuilds and salvage.keeps_offsets:
+        consequence = "it had skipped new ones, so the repair sends it back to that offset"
     for key in keys:
         if (start := salvage.commit_history.find_reused_offset(key)) is None:
             continue
         groups = salvage.consumers.positions.groups
         if names := [it.group for it in groups if it.offsets_by_partition().get(key, 0) > start]:
+            consequence = (
+                "it has skipped as many new ones, and must not process the lost ones again"
+            )
+            if goes_back:
+                consequence = "it had skipped new ones, so the repair sends it back to that offset"
             yield (
                 f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from "
                 f"{offset} {start} on. If {format_names(names)} had already read the lost records, "
-                "it has skipped as many new ones, and must not process the lost ones again."
+                f"{consequence}."
             )
 
 

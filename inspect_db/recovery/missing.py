@@ -40,11 +40,15 @@ _UNVERIFIED_GROUPS: Final = (
 
 
 def list_missing_after_rebuild(
-    report: Report, rebuild: Rebuild, topics_without_settings: Sequence[str]
+    report: Report,
+    rebuild: Rebuild,
+    topics_without_settings: Sequence[str],
+    topics_with_old_settings: Sequence[str],
 ) -> Iterator[Missing]:
     """Yield one entry for each kind of loss. The ranges are those that get loss records."""
     logs = list(rebuild.logs.values())
     yield from _list_lost_offsets(logs)
+    yield from _list_lost_logs(report, "")
     yield from _list_held_back(logs)
     yield from _list_doubts(report, has_lost_records=any(it.losses for it in logs))
     yield from _list_differing_records(report, "")
@@ -55,6 +59,12 @@ def list_missing_after_rebuild(
         first, *others = (text.removesuffix(".") for text in sentences)
         yield Missing("transactions", count=None, text=first, details=tuple(others))
     yield from _list_lost_settings(topics_without_settings)
+    if count := len(topics_with_old_settings):
+        text = (
+            f"The settings of {format_quantity(count, 'topic')} come from an earlier state. Later "
+            "changes are lost, such as a removed user or a longer retention"
+        )
+        yield Missing("old_settings", count, text, tuple(topics_with_old_settings))
     yield from _list_repeating_groups(rebuild.groups, logs)
     yield from _list_unverified_groups(report)
 
@@ -187,11 +197,19 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             "have lower offsets"
         )
         yield Missing("lost", count, text, tuple(ranges))
-    if gone := [item for item in partitions if item.lost_log_end]:
-        ends = (f"{_name_partition(it)} had reached old offset {it.lost_log_end}" for it in gone)
+    yield from (gone := [*_list_lost_logs(report, "old ")])
+    yield from _list_doubts(report, has_lost_records=bool(gaps or gone))
+
+
+def _list_lost_logs(report: Report, offset_prefix: str) -> Iterator[Missing]:
+    """The logs that are gone, although a group or an index shows that they had records."""
+    if gone := [item for item in report.partitions if item.lost_log_end]:
+        ends = (
+            f"{_name_partition(it)} had reached {offset_prefix}offset {it.lost_log_end}"
+            for it in gone
+        )
         text = f"The records of {format_quantity(len(gone), 'lost partition')} are missing"
         yield Missing("lost_logs", len(gone), text, tuple(ends))
-    yield from _list_doubts(report, has_lost_records=bool(gaps or gone))
 
 
 def _list_doubts(report: Report, *, has_lost_records: bool) -> Iterator[Missing]:

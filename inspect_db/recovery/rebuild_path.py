@@ -29,7 +29,6 @@ from inspect_db.recovery.request import RecoveryRequest
 from inspect_db.recovery.result import Missing
 from inspect_db.recovery.settings import SettingsReview
 from inspect_db.recovery.work_dir import StagingDirectory
-from inspect_db.salvage.directory import IN_USE
 from inspect_db.salvage.run import OpenSalvage
 from inspect_db.salvage.writing.lines import write_records
 
@@ -82,20 +81,16 @@ def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirect
 def _plan(request: RecoveryRequest, salvage: OpenSalvage, target: Path | None) -> _Planned:
     """Decide everything. Only the left-out records are written, and only with a ``target``."""
     directory = salvage.directory
-    saved = directory.save_left_out(target)
-    if target is None:  # the real run needs a stopped broker
-        saved = [
-            structs.replace(it, problems=tuple(text for text in it.problems if text != IN_USE))
-            for it in saved
-        ]
-    report = salvage.build_report(saved)
+    report = salvage.build_report(directory.save_left_out(target))
     with stage("planning the new directory"):
         rebuild = plan_rebuild(directory, report.partitions, request.expected, request.settings)
     # Only the rebuild knows at which offsets the groups continue.
     passed = (*rebuild.passed_records, *salvage.find_passed_in_renamed())
     report = structs.replace(report, only_left_out=True, passed_records=passed)
     settings = review_definitions(request, directory, report, rebuild.definitions)
-    missing = tuple(list_missing_after_rebuild(report, rebuild, settings.guessed_topics))
+    given = request.expected.policies.keys() if request.expected else set()
+    outdated = sorted({*directory.backup_definitions, *settings.outdated_topics} - given)
+    missing = tuple(list_missing_after_rebuild(report, rebuild, settings.guessed_topics, outdated))
     return _Planned(report, rebuild, settings, missing)
 
 

@@ -71,5 +71,6 @@ def warn_of_passed_records(passed: Sequence[PassedRange]) -> Iterator[str]:
     if not passed:
         return
     yield f"Groups are already past records that come back: {list_by_group(passed)}."
+    yield "No file shows when they got there. A group that read them before the damage is fine."
     yield "If a group has passed them after the damage, it has missed them, and will not get them."
     yield 'See "Deliver records that a group has missed" in docs/rare-repairs.md.'

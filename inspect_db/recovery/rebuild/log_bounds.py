@@ -20,6 +20,7 @@ from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.reading.log import Log
 from inspect_db.salvage.reading.log_end import explain_unproven_end
 from inspect_db.salvage.reading.problems import list_known_ends
+from inspect_db.salvage.reading.torn_writes import count_torn_bytes
 
 #: A log whose end is unknown continues at a multiple of this, at least this far from any known end.
 END_MARGIN: Final = 10_000_000
@@ -89,8 +90,8 @@ def _may_have_lost_end(directory: DirectorySalvage, log: Log) -> bool:
     topic = log.key[0]
     has_no_files = not (log.files.listing.logs or log.hwm)
     lacks_last_segment = log.end in log.gap_classifier.vanished_bases
-    # Only the checkpoint of a clean stop shows how many records unreadable bytes at the end held.
-    ends_in_damage = log.unread_bytes and log.has_unfilled_tail()
+    # Only the checkpoint of a clean stop shows how many records damage at the end has hit.
+    ends_in_damage = log.has_unfilled_tail() and not count_torn_bytes(log)
     has_uncounted_tail = ends_in_damage and (
         log.hwm <= log.trusted_end or may_checkpoints_lag(log.plan)
     )

@@ -155,6 +155,8 @@ class Log:
         self.unused_backup_records: dict[str, int] = {}
         #: The backups with this very log, each with its base offsets. A recovery takes their times.
         self.time_sources: list[tuple[Evidence, list[int]]] = []
+        #: Snapshots of backups, for the aggregates that cannot do without one.
+        self.snapshot_copies: list[Record] = []
         # The results of comparing each record with the backups.
         self.differences: list[Difference] = []
         self.lost_keys: list[LostKeys] = []

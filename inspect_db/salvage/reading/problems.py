@@ -88,7 +88,7 @@ class Problems:
                 continue
             if later_release.is_decoded(item, plan):
                 continue  # another release's format, which the salvage can read
-            text = f"{item.path or '.'}: {item.message}"
+            text = quote_finding(item)
             # A part is a topic, a partition or a top-level file that the finding puts in doubt.
             parts = find_involved_parts([item], plan)
             if StoragePart(layout.JOURNAL) in parts:
@@ -125,6 +125,11 @@ class Problems:
             yield from texts[:_MAX_QUOTED]
             if len(texts) > _MAX_QUOTED:
                 yield "`inspect-db verdict` lists more problems"
+
+
+def quote_finding(item: Finding) -> str:
+    """Return a finding as a problem."""
+    return f"{item.path or '.'}: {item.message}"
 
 
 def _may_hold_topics(item: Finding, name: str) -> bool:

@@ -186,10 +186,26 @@ def test_a_group_that_has_nothing_to_repeat_is_not_listed(tmp_path):
     assert [it.kind for it in preview(make_request(backup))] == ["groups"]
 
 
-def test_nothing_is_missing_if_a_current_copy_has_everything(original):
-    Path("logs", layout.MANIFEST).unlink()
+def test_a_copy_brings_back_every_record_but_cannot_show_later_changes_of_access(original):
     zero(ORDERS, 10, 12, 20)
-    assert preview_and_recover(original).missing == ()
+    assert preview(make_request(original)) == ()
+    Path("logs", layout.MANIFEST).unlink()
+    (missing,) = preview_and_recover(original).missing
+    assert (missing.kind, missing.details) == ("old_settings", ("carts", "orders"))
+
+
+def test_what_a_crash_has_torn_is_no_loss():
+    with BlockingRuntime.start("logs") as runtime:
+        state = {"id": "open", "producer": "p", "state": "open", "created_at": 1, "updated_at": 1}
+        runtime.storage.journal_append(state | {"revision": 1})
+    snapshots = layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_SNAPSHOTS)
+    paths = ORDERS, CARTS, Path("logs", layout.JOURNAL), Path("logs", snapshots)
+    whole = {it: it.read_bytes() for it in paths}
+    for path, data in whole.items():
+        path.write_bytes(data + data[:9])
+    assert preview_and_recover().missing == ()
+    assert {it: Path("new", *it.parts[1:]).read_bytes() for it in whole} == whole
+    assert Path("new/orders/partition_0.hwm").read_text().strip() == "20"
 
 
 def test_a_preview_takes_a_running_broker_for_no_loss():

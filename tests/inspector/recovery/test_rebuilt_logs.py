@@ -245,8 +245,8 @@ def test_many_loss_records_are_no_records_for_a_second_rebuild(site):
     assert [site.rebuild().records for _ in range(2)] == [20, 20]
 
 
-def cut(site, records):
-    os.truncate(site.file(20), site.frames[20 + records].position)
+def cut(site, records, more_bytes=0):
+    os.truncate(site.file(20), site.frames[20 + records].position + more_bytes)
 
 
 def set_checkpoint(site, offset):
@@ -273,6 +273,14 @@ def forget_clean_stop(site):
         (
             lambda it: (it.file(20).unlink(), set_checkpoint(it, 15)),
             [(20, JUMP - 1, "unknown_end")],
+        ),
+        (  # the last record is readable, but has another offset
+            lambda it: (it.overwrite(20, 29, data=b"\1", at=19), set_checkpoint(it, 25)),
+            [(29, JUMP - 1, "unknown_end")],
+        ),
+        (  # unlike in a torn write, the checksums show that more was written
+            lambda it: (cut(it, 7, 50), set_checkpoint(it, 25)),
+            [(27, JUMP - 1, "unknown_end")],
         ),
         (lambda it: shutil.rmtree(it.log_dir / "t"), [(0, JUMP - 1, "unknown_end")]),
     ],
@@ -336,14 +344,27 @@ def send(producer, sequence):
     return Record(producer_id=producer, sequence=sequence, payload=b"v" * 99)
 
 
-def test_a_retry_is_a_duplicate_unless_its_record_was_the_lost_end(site):
+def test_a_producer_that_is_ahead_of_its_log_shows_a_lost_end(site):
+    cut(site.fill(make=lambda n: send(b"p", n + 1), idempotent=True), 7)
+    site.file(20, "crc").unlink()
+    set_checkpoint(site, 27)
+    assert site.rebuild().losses == ((27, JUMP - 1, "unknown_end"),)
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_a_retry_is_a_duplicate_unless_its_record_was_the_lost_end(site, has_manifest):
     def make(n):  # "old" expires, "mid" loses its last record, and "new" is behind the damage
         return send((b"old", b"mid", b"new")[n // 10], n % 10 + 1)
 
     expire_first_segment(site.fill(make=make, idempotent=True, retention_hours=24 * 3650))
     site.overwrite(10, 19)
     site.overwrite(20, 20)
-    site.rebuild()
+    if has_manifest:
+        site.rebuild()
+    else:
+        shutil.copytree(site.log_dir, copy := site.folder / "copy")
+        (site.log_dir / layout.MANIFEST).unlink()
+        site.rebuild(copy)
     checkpoint = json.loads((site.log_dir / "t/partition_0.producers").read_text())
     assert {name: it["seq"] for name, it in checkpoint.items()} == {"old": 10, "mid": 9, "new": 10}
     with site.running() as storage:
@@ -373,8 +394,8 @@ def test_the_events_and_snapshots_after_a_lost_event_are_held_back(site):
         assert storage.append_event("t", 0, make(4)) == 10
 
 
-@pytest.mark.parametrize("has_snapshots", [True, False])
-def test_a_log_that_begins_at_snapshots_keeps_them(site, has_snapshots):
+@pytest.mark.parametrize("source", ["directory", "backup", None])
+def test_a_log_that_begins_at_snapshots_keeps_them(site, source):
     def make(n):  # only a snapshot will be left of "old"
         return Record(key=b"new" if n > 2 else b"old", aggregate_version=n % 3 + 1, payload=b"e")
 
@@ -387,10 +408,13 @@ def test_a_log_that_begins_at_snapshots_keeps_them(site, has_snapshots):
         lifecycle_epoch=1, removals=(log_start.Removal(0, 4, "retention"),)
     )
     (site.log_dir / "t/partition_0.start").write_bytes(log_start.encode(record))
-    if not has_snapshots:
+    has_snapshots, copies = bool(source), [site.back_up()] if source == "backup" else []
+    if source != "directory":
         shutil.rmtree(site.log_dir / "t/partition_0")
     site.remember().overwrite(4, 6)
-    assert site.rebuild().held_back == ({} if has_snapshots else {b"new": (2, 1)})
+    plan = site.rebuild(*copies)
+    assert plan.held_back == ({} if has_snapshots else {b"new": (2, 1)})
+    assert ((0, 3, "missing") in plan.losses) != has_snapshots
     with site.running() as storage:
         versions = [storage.aggregates("t", 0).version(key) for key in (b"old", b"new")]
     assert versions == ([3, 3] if has_snapshots else [0, 0])

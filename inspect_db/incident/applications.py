@@ -116,11 +116,6 @@ def _describe_reused_offsets(
             continue
         groups = salvage.consumers.positions.groups
         if names := [it.group for it in groups if it.offsets_by_partition().get(key, 0) > start]:
-            consequence = (
-                "it has skipped as many new ones, and must not process the lost ones again"
-            )
-            if goes_back:
-                consequence = "it had skipped new ones, so the repair sends it back to that offset"
             yield (
                 f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from "
                 f"{offset} {start} on. If {format_names(names)} had already read the lost records, "

@@ -135,7 +135,10 @@ def is_behind_a_backup(directory: DirectorySalvage, *, after_filling: bool) -> b
         for comparison in directory.backup_comparisons
         if not comparison.is_backup_an_ancestor
     }
-    items = list_leftovers(directory, after_filling=after_filling)
+    # Whoever has installed the rebuild of an older directory has accepted that it is behind.
+    accepted = {it.backup.name for it in directory.backup_comparisons if it.has_rolled_back_records}
     return any(
-        not item.was_removed_on_purpose or item.backup.name in backups_ahead for item in items
+        not item.was_removed_on_purpose or item.backup.name in backups_ahead
+        for item in list_leftovers(directory, after_filling=after_filling)
+        if item.backup.name not in accepted
     )

@@ -61,12 +61,13 @@ class AfterRestart(Exemption):
 class KeptOffsets(Exemption):
     NO_MANIFEST = "offsets change, because neither the directory nor a copy has a manifest"
     RESTORED_ORPHAN = "offsets change in a topic that the operator brings back with cursus restore"
-    REWRITTEN_COMMIT = "a record that no log has comes from the journal, without its old offset"
+    REWRITTEN_COMMIT = "a record comes from the journal, and no checksum or copy has its offset"
     UNSEEN_END = "new records will reuse lost offsets, because no file shows that the end is lost"
     UNSEEN_LOSS = "a lost offset is not listed, because no file shows its loss"
     REUSED_BEFORE = "an old offset names another record, because a broker had reused it before"
     BEFORE_A_TRUNCATION = "offsets name other records, because the files predate a truncation"
     UNREAD_EXPIRES = "a whole repair needs consent, because unread records are due to expire"
+    STILL_OLDER = "the verdict is not clean beside a newer copy, after a repair in place"
     BACKUP_DIFFERS = "the verdict is not clean beside a backup with other records or bytes"
 
 

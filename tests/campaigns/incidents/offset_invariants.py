@@ -11,6 +11,7 @@ import sqlite3
 from contextlib import closing
 
 from campaigns.incidents.exemptions import KeptOffsets
+from campaigns.incidents.stores import is_checked
 
 _RETENTION = "retention deletes records that these groups have not read"
 
@@ -40,6 +41,7 @@ def no_record_moves(scenario, outcome, operator, counts):
     moved = {it for it in known if outcome.offsets[it] != old[it]}
     in_logs = {it for copy in scenario.copies for it in copy.ledger.records}
     redone = {it for it in scenario.traces.absent() if scenario.traces.is_due(it)} - in_logs
+    redone = {it for it in redone if not _has_checksum(scenario.files, it, old[it])}
     beyond_all = (it for it in moved & redone if outcome.offsets[it] > max(old.values()))
     moved = KeptOffsets.REWRITTEN_COMMIT.subtract(moved, beyond_all)
     restored = (it for it in moved if it.topic in scenario.wanted_back)
@@ -47,6 +49,13 @@ def no_record_moves(scenario, outcome, operator, counts):
         counts["surviving records that have MOVED"] += len(moved)
         first = min(moved)
         yield f"{len(moved)} records move, such as {first} to offset {outcome.offsets[first]}"
+
+
+def _has_checksum(files, entry, offset):
+    """Has a checksum file survived that proves the offset of this record?"""
+    prefix = f"{entry.topic}/partition_{entry.partition}_segment_"
+    bases = (name[-24:-4] for name in files if re.fullmatch(rf"{prefix}\d{{20}}\.crc", name))
+    return any(is_checked(files, f"{prefix}{base}.log", offset) for base in bases)
 
 
 def read_lost_offsets(operator):
@@ -119,8 +128,12 @@ def the_alarm_ends(scenario, operator):
         verdict = json.loads(operator.run(f"inspect-db verdict {evidence} --json", (0, 3, 4, 5)))
         if verdict["verdict"] == "starts_clean" and verdict["remedy"] == "none":
             continue
-        may_differ = evidence != alone and verdict["remedy"] == "none" and _may_differ(scenario)
-        if not KeptOffsets.BACKUP_DIFFERS.applies(may_differ):
+        is_about_a_copy = evidence != alone and verdict["remedy"] == "none"
+        # Such a repair only restores the older directory, so this alarm is true, and must stay.
+        is_older = is_about_a_copy and scenario.older.records and not operator.recovered
+        if KeptOffsets.STILL_OLDER.applies(is_older and not verdict["incidents"]):
+            continue
+        if not KeptOffsets.BACKUP_DIFFERS.applies(is_about_a_copy and _may_differ(scenario)):
             texts = [it["text"] for it in (*verdict["incidents"], *verdict["offers"])]
             yield (
                 f"after the repair, the verdict on {evidence} is {verdict['verdict']}, "

@@ -31,7 +31,7 @@ from campaigns.incidents.days import OFFSETS, Days, make_settings, run_days
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import FaultScenario
-from campaigns.incidents.service import systemctl
+from campaigns.incidents.service import stop_broker, systemctl
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.incident.way_out import ACCEPT_INCOMPLETE
@@ -215,7 +215,7 @@ class Operator:
                 else:
                     self._take(step["command"])
         finally:
-            self.run("systemctl stop cursus")
+            stop_broker()
         return results
 
     def _take(self, command):
@@ -267,7 +267,7 @@ class Operator:
                     self.run(command)
         finally:
             self.victim = victim
-            self.run("systemctl stop cursus")
+            stop_broker()
 
     def accept(self, offers) -> Gains:
         """Run the offered commands, after the recovery steps."""
@@ -287,7 +287,7 @@ class Operator:
                     assert "add --execute" in printed, f"the offer shows no plan: {printed}"
                     self.run(f"{command} --execute")
         finally:
-            self.run("systemctl stop cursus")
+            stop_broker()
         gains = Gains(set(), [], set())
         for report in set(self.work.glob("*/salvage.json")) - before:
             saved = json.loads(report.read_text())

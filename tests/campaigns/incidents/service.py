@@ -51,6 +51,14 @@ def systemctl() -> Path:
     return folder
 
 
+def stop_broker() -> None:
+    """Do what ``systemctl stop cursus`` does, without starting a shell and an interpreter."""
+    with socket.socket(socket.AF_UNIX) as link:
+        link.connect(str(systemctl() / "socket"))
+        link.send(b"stop ")
+        assert link.recv(1) == b"0"
+
+
 class Supervisor:
     pid = None
 
@@ -104,7 +112,7 @@ class Supervisor:
             link.close()
             if b"diagnostics mode" in Path(f"{config}.log").read_bytes():
                 return False
-            time.sleep(0.02)
+            time.sleep(0.01)
         self.pid = None
         return False
 

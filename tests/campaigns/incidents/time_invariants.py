@@ -1,8 +1,20 @@
 """A recovery gives each record the time of its first append, or none."""
 
 from collections import defaultdict
+from functools import lru_cache
 
 from campaigns.times import query_times, read_times
+
+
+@lru_cache(maxsize=1000)
+def _read_segment(name, log, checksums):
+    """The seeds of a history share most segments."""
+    found = read_times({name: log, f"{name.removesuffix('.log')}.crc": checksums})
+    return [
+        (record.payload, second)
+        for _, record, second in found
+        if second and not (record.is_control or record.topic.startswith(b"__"))
+    ]
 
 
 def a_recovery_keeps_the_times(scenario, operator, counts):
@@ -10,10 +22,11 @@ def a_recovery_keeps_the_times(scenario, operator, counts):
     ledger, in_source = defaultdict(set), set()
     stops = [*scenario.days.earlier, *scenario.days.stops]
     for files in (*(it.files for it in stops), scenario.files):
-        for _, record, second in read_times({name: it[0] for name, it in files.items()}):
-            if second and not (record.is_control or record.topic.startswith(b"__")):
-                ledger[record.payload].add(second)
-                in_source |= {record.payload} if files is scenario.files else set()
+        for name in (it for it in files if it.endswith(".log")):
+            checksums = files.get(f"{name.removesuffix('.log')}.crc", [b""])[0]
+            for value, second in _read_segment(name, bytes(files[name][0]), bytes(checksums)):
+                ledger[value].add(second)
+                in_source |= {value} if files is scenario.files else set()
     if not ledger:
         return
     found = query_times(operator.logs, "topic, cast(payload as blob), checksum_state")

@@ -212,6 +212,7 @@ def _build_plan(
         later_release=bool(later_formats),
         fill_from=[item.backup.name for item in salvage.backup_comparisons],
         has_consumer_offsets=any(any(group.offsets.values()) for group in groups),
+        has_closed_topics=any(risk.kind == "closed" for risk in access),
     )
     return BootstrapPlan(
         name,

@@ -42,6 +42,7 @@ class Target:
     later_release: bool
     fill_from: Sequence[str] = ()
     has_consumer_offsets: bool = False
+    has_closed_topics: bool = False
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -168,7 +169,7 @@ def list_manual_steps(target: Target, *, safe: bool) -> Steps:
             (" && ".join(commands.remove), f"ls -A {log_dir}") if safe else withheld,
         ),
         (_describe_restore_step(target), ("systemctl start cursus", *commands.restore)),
-        (_describe_check_step(target.settings), (commands.check,)),
+        (_describe_check_step(target), (commands.check,)),
         (
             "Restart the broker when the check asks for it. The check then verifies a test commit.",
             ("systemctl restart cursus",),
@@ -232,12 +233,18 @@ def _describe_restore_step(target: Target) -> str:
     return text + _advise_on_access(target)
 
 
-def _describe_check_step(settings: Mapping[str, Any]) -> str:
+def _describe_check_step(target: Target) -> str:
+    settings = target.settings
     text = "Check the new broker." + warn_of_address(settings)
     if "health_check_port" not in settings:
         text += " Add --health URL if /ready is not on port 9080."
     if "exporter_port" not in settings:
         text += " Add --metrics URL if /metrics is not on port 9100."
+    if target.has_closed_topics:
+        text += (
+            " Open the closed topics only after step 8, because the check compares their settings."
+            " It cannot read their groups' offsets, and then exits with 3."
+        )
     return text
 
 

@@ -77,6 +77,8 @@ def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
     request.addfinalizer(lambda: subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True))
     ports = {"health_check_port": broker.health_port, "exporter_port": broker.metrics_port}
     steps = plan(str(logs), {"host": "127.0.0.1", "broker_port": broker.port, **ports}).steps
+    closed = [] if (logs / layout.MANIFEST).exists() else list(ledger["topics"])
+    assert ("closed topics only after step 8" in steps[6][0]) == bool(closed)
 
     assert follow(steps, 2) == [5]
     assert follow(steps, 4) + follow(steps, 5) == [0, 0, 0]
@@ -90,7 +92,10 @@ def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
         broker.kill(signal.SIGTERM)
         broker.start()
         check.communicate(timeout=120)
-        assert check.returncode == 0
+        assert check.returncode == (3 if closed else 0)
+    for topic in closed:
+        words = ["cursus", "topic", "alter", "--broker", broker.address, "--auth-policy", "open"]
+        subprocess.run([*words, topic], check=True)
 
     positions = tmp_path / "logs-saved/positions.json"
     assert positions.exists() == (name == "aug18-clean")

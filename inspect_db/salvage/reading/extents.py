@@ -73,7 +73,7 @@ def drop_marker_only(extents: Extents) -> Extents:
 
 def drop_loss_records(extents: Extents) -> Extents:
     """The extents of the records that a broker has written."""
-    return extents[~extents["is_loss_record"]]
+    return extents[np.logical_not(extents["is_loss_record"])]
 
 
 def continues_previous(extents: Extents) -> Mask:

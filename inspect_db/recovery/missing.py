@@ -10,9 +10,11 @@ into entries for the operator, the most serious first.
 
 import os
 from collections.abc import Collection, Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 
 from cursus import restore
+from cursus.console.name_lists import join_with_and
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
@@ -94,12 +96,7 @@ def _list_lost_offsets(logs: Sequence[LogPlan]) -> Iterator[Missing]:
 def _list_held_back(logs: Sequence[LogPlan]) -> Iterator[Missing]:
     """The intact events that a broker cannot serve, because their aggregate skips a version."""
     if count := sum(count for log in logs for count, _ in log.held_back.values()):
-        aggregates = (
-            f"{_name_log(log)}: {format_quantity(count, 'event')} of "
-            f"{format_names([os.fsdecode(key)])}, because version {version} is missing"
-            for log in logs
-            for key, (count, version) in log.held_back.items()
-        )
+        aggregates = (line for log in logs for line in _list_held_aggregates(log))
         ranges = (
             _name_range(log, it) for log in logs for it in log.losses if it.reason == "held_back"
         )
@@ -108,6 +105,22 @@ def _list_held_back(logs: Sequence[LogPlan]) -> Iterator[Missing]:
             f"{'is' if count == 1 else 'are'} held back, and saved in {HELD_BACK}/"
         )
         yield Missing("held_back", count, text, (*aggregates, *ranges))
+
+
+def _list_held_aggregates(log: LogPlan) -> Iterator[str]:
+    """Name every version that needs a placeholder before the saved events can be sent."""
+    saved: dict[bytes, set[int]] = {key: set() for key in log.held_back}
+    for record in log.held_back_records:
+        saved[record.key].add(record.aggregate_version)
+    for key, (count, version) in log.held_back.items():
+        present = pairwise([version - 1, *sorted(it for it in saved[key] if it > version)])
+        gaps = [(a + 1, b - 1) for a, b in present if b > a + 1] or [(version, version)]
+        names = join_with_and([format_range("version", *gap) for gap in gaps])
+        verb = "is" if gaps == [(version, version)] else "are"
+        yield (
+            f"{_name_log(log)}: {format_quantity(count, 'event')} of "
+            f"{format_names([os.fsdecode(key)])}, because {names} {verb} missing"
+        )
 
 
 def _list_repeating_groups(

@@ -215,6 +215,34 @@ def test_the_placeholder_of_the_manual_keeps_later_events_snapshots_and_offsets(
             assert [it.aggregate_version for it in records] == [6]
 
 
+@pytest.mark.slow
+def test_the_placeholder_of_the_manual_brings_back_the_events_that_a_repair_holds_back(logs):
+    write_accounts(logs, [*((b"alice", n) for n in range(1, 9)), (b"bob", 1)])
+    data = (logs / ACCOUNTS).read_bytes().split(b'"cents"')
+    for version in (3, 4, 7):
+        data[version] = data[version].replace(b"10}", b"99}", 1)
+    (logs / ACCOUNTS).write_bytes(b'"cents"'.join(data))
+    run_command(f"cursus repair --log-dir {shlex.quote(str(logs))} --execute --accept-loss > said")
+    said, heading = " ".join(Path("said").read_text().split()), "Keep the events after a lost one"
+    assert '3 events of "alice", because versions 3 to 4 and version 7 are missing' in said
+    assert heading in said
+    salvage = Path(re.search(r"left out are in (.*?/new-salvage)", said)[1])
+    section = (DOCS / "salvage.md").read_text().partition(f"# {heading}\n")[2]
+    placeholder = re.search(r'\{"topic".*', section)[0]
+    file = salvage / "held-back/accounts-0.jsonl"
+    lines = file.read_text().splitlines()
+    for version in (3, 4, 7):
+        lines.insert(version - 3, placeholder.replace('version": 3', f'version": {version}'))
+    file.write_text("\n".join([*lines, ""]))
+    with Broker(logs) as broker, Client(broker.address) as client:
+        send = re.search("cursus produce .*", section)[0]
+        run_command(f"salvage={shlex.quote(str(salvage))}; {send} --broker {broker.address}")
+        store = EventStore(client, "accounts")
+        events = store.read("alice").events
+        assert [json.loads(it.value)["cents"] for it in events] == [10, 10, 0, 0, 10, 10, 0, 10]
+        assert store.read("bob").version == 1
+
+
 def test_one_note_says_that_a_start_would_serve_the_events_that_are_held_back(tmp_path):
     write_accounts(logs := tmp_path / "logs", [(b"alice", 1), (b"alice", 2)])
     with BlockingRuntime.start(str(logs)) as runtime:

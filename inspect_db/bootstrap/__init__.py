@@ -323,4 +323,4 @@ def _check_configured_directory(log_dir: str, settings: Mapping[str, Any]) -> It
     """Yield a danger if the configuration sets another log directory."""
     configured = settings.get("log_dir")
     if configured is not None and os.path.realpath(str(configured)) != log_dir:
-        yield f"the configuration sets another log_dir: {configured}"
+        yield f"the configuration sets another log_dir: {configured}. Correct it, or omit --config"

@@ -50,7 +50,7 @@ _KEEP, _RESTORE = "Keep a live copy", "Restore the live copy"
 _UNIT, _MOUNT, _LINK = "cursus-live-copy.service", "/mnt/second", f"{BACKUPS}/live"
 _LIST = "current/backup/SHA256SUMS+backup"
 _READ_TIME = f"stat --format %.6Y {_LINK}/{_LIST}"
-_REFUSAL = "was emptied, restored, recovered or moved"
+_REFUSAL = "was emptied, restored, moved or given new offsets"
 #: Prints the same on the host and in the guest, if the copy in the working directory is the same.
 _FINGERPRINT = "readlink current; find . -type f -exec sha256sum {} + | LC_ALL=C sort | sha256sum"
 

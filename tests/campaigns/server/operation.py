@@ -6,7 +6,8 @@ The stages build on each other, in the order of :data:`STAGES`.
 2. Two nights make good backups, and ``KEEP_BACKUPS=1`` deletes the older one.
 3. One byte of a payload changes. The next night must fail, and keep the good backup.
 4. The command in the service's log runs in a repair shell, and so do the steps that it prints. The
-   broker must then serve all that it had acknowledged, with the original payload.
+   broker must then serve all that it had acknowledged, with the original payload. The next night
+   must be good without any other step.
 5. Root begins a new series, and the next night must be good.
 6. restic copies each night, omits a live copy and what killed runs have left, and forgets an old
    snapshot.
@@ -97,6 +98,11 @@ def repair_the_log_directory(guest: Guest) -> None:
     assert not list_loss_codes(guest.read_metrics()), "the broker reports a loss"
 
 
+def pass_the_night_after_the_repair(guest: Guest) -> None:
+    guest.run(*guide.find_block("Nightly backups", "systemctl start"))
+    require_result(guest, "good")
+
+
 def begin_a_new_series(guest: Guest) -> None:
     old = _list_backups(guest)
     guest.run(*guide.find_block("Begin a new series", "--new-series"))
@@ -152,6 +158,7 @@ STAGES = (
     pass_two_nights,
     fail_after_a_changed_byte,
     repair_the_log_directory,
+    pass_the_night_after_the_repair,
     begin_a_new_series,
     pass_another_night,
     copy_the_backups,

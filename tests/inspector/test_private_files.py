@@ -46,6 +46,7 @@ COMMANDS = {
     "exports": ["inspect-db export log -o out", "inspect-db export log -o out/new"],
     "salvage": ["inspect-db salvage log -o out", "inspect-db salvage log -o out/new"],
     "recovery": [FLIP, "inspect-db recover log -o out/new"],
+    "translation": [f"rm log/{layout.MANIFEST}", "inspect-db recover log -o out/new"],
     "manual recovery": [
         "inspect-db bootstrap-plan log --expect out/expected.json",
         "inspect-db salvage log -o out/new",
@@ -60,6 +61,7 @@ COMMANDS = {
     ],
     "live copy": ["cursus backup --log-dir log --update out"],
     "repair": [FLIP, "cursus repair --log-dir log --from backup --archive out/new --execute"],
+    "rebuild": [FLIP, "cursus repair --log-dir log --archive out --execute --accept-loss"],
     "replacement": ["cursus replace --log-dir log --with backup --archive out/new --execute"],
     "orphan": [
         "cp -a log/orders log/lost",

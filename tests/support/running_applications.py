@@ -1,10 +1,13 @@
-"""Connect applications to a ``Site``, and damage and recover it while they run."""
+"""Connect applications to a ``Site``, and damage, repair and recover it while they run."""
 
-from contextlib import contextmanager
+import json
+from contextlib import chdir, contextmanager
 
 from cursus.client import sync
 from cursus.client.network.responses import parse_assignment
 from cursus.wire.frame import Command
+from inspect_db.cli.program import run
+from support.rides import translating
 
 
 def damage(site, topic, value):
@@ -15,11 +18,25 @@ def damage(site, topic, value):
         file.write(head + value.upper() + tail)
 
 
-def recover(site, before_reset=lambda: None, before_start=lambda: None):
-    """Take the verdict's steps. The reset of the offsets refuses the groups that have members."""
+def repair(site):
+    """Run the three commands of the runbook."""
     site.run("systemctl stop cursus")
-    commands = [step["command"] for step in site.ask()["way_out"] if step["command"]]
-    assert any(command.startswith("cursus replace") for command in commands)
+    site.run("cursus repair --log-dir logs --execute --accept-loss")
+    site.run("systemctl start cursus")
+
+
+def recover(site, before_reset=lambda: None, before_start=lambda: None):
+    """Give the records new offsets, and restore the groups only after the start.
+
+    That reset refuses the groups that have members.
+    """
+    site.run("systemctl stop cursus")
+    new = f"new-{len(list(site.work.glob('new-*-report.json')))}"
+    words = f"recover logs -o {new} --config cursus.json --allow-missing --no-commit-offsets"
+    with chdir(site.work), translating():
+        assert run(words.split()) == 0
+    steps = json.loads((site.work / f"{new}-report.json").read_text())["steps"]
+    commands = [step["command"] for step in steps if step["command"]]
     for command in commands:
         if command.startswith("cursus offset reset"):
             before_reset()

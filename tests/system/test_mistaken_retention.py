@@ -63,7 +63,7 @@ def test_the_manual_leads_to_every_booking_once(site, way):
     run_block(site, raise_limit, hours="0", bytes="0")
     run_block(site, save, backup="backup", saved="saved")
 
-    select, _, create, send, send_again, skip = list_blocks(
+    _, select, create, send, send_again, skip = list_blocks(
         "Deliver records that a group has missed"
     )
     run_block(site, select, saved="saved", partition=partition, first=first, last=last)

@@ -1,4 +1,4 @@
-"""The guide's retry loop keeps running while an operator follows the steps of a verdict."""
+"""The guide's retry loop keeps running while an operator repairs or recovers the broker."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +10,7 @@ from server.running import wait_for
 from support.lost_data import cut
 from support.manual_examples import find_example
 from support.operator_site import make_names
-from support.running_applications import connect, damage, open_consumer, recover
+from support.running_applications import connect, damage, open_consumer, recover, repair
 
 from cursus.client import NotFound, sync
 from cursus.client.consumer import lost_commits
@@ -83,6 +83,24 @@ def test_an_application_lives_through_a_stop_and_the_recovery_of_another_topic(s
         wait_for_commits(30)
         assert [app.values for app in apps] == [ledger, ledger]
     assert [app.loop.result(60) for app in apps] == [None, None]
+
+
+def test_an_application_that_waits_at_a_changed_record_goes_on_after_a_repair(site):
+    """It has passed one lost record, and stands at the other."""
+    ledger = make_names("order-", 12)
+    site.send("first", ledger[:10])
+    for group in GROUPS:
+        site.commit(group, "first", 3)
+    damage(site, "first", b"order-1")
+    damage(site, "first", b"order-5")
+    site.run("systemctl start cursus")
+    with applications(site) as apps:
+        wait_for(lambda: all(app.errors for app in apps))
+        repair(site)
+        publish(site, "first", ledger[10:])
+        wait_for(lambda: all(it.client.committed(it.group, "first", 0) == 12 for it in apps))
+    assert [app.loop.result(60) for app in apps] == [None, None]
+    assert [app.values for app in apps] == [ledger[3:5] + ledger[6:]] * 2
 
 
 @pytest.mark.parametrize("has_read", [True, False])
@@ -179,7 +197,7 @@ def test_a_consumer_notices_a_second_recovery(site):
     site.send("first", ["lost", "one", "two", "three"])
     site.commit("idle", "first", 2)
     damage(site, "first", b"lost")
-    site.take(site.ask())
+    recover(site)
     site.run("systemctl stop cursus")
     site.send("first", ["bad"])
     damage(site, "first", b"bad")

@@ -21,6 +21,13 @@ from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.metadata import definitions
 
 
+def is_empty_store(directory: DirectorySalvage) -> bool:
+    """Is this current storage in which neither the manifest nor a backup expects a topic?"""
+    if directory.partitions_to_save or not directory.keeps_offsets:
+        return False
+    return all(it.was_removed_on_purpose for it in list_leftovers(directory, after_filling=True))
+
+
 def list_leftovers(
     directory: DirectorySalvage, *, after_filling: bool, read_logs: bool = True
 ) -> list[Leftover]:

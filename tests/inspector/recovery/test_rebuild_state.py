@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.repairs import open_storage
+from support.repairs import open_storage, repair
 from support.rides import FIRST, PAYMENTS, copy, history, logs, swap, zero
 
 from cursus import layout
@@ -267,7 +267,8 @@ def test_a_store_without_topics_is_rebuilt(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with engine("empty"):
         Path("empty", layout.JOURNAL).write_bytes(b"x" * 99)
-    assert [*rebuild("empty")[1].manifest.by_name] == [layout.INTERNAL_TOPIC]
+    assert repair("--log-dir empty --archive archive --execute --accept-loss")[0] == 0
+    assert [*check("empty").manifest.by_name] == [layout.INTERNAL_TOPIC]
 
 
 def test_a_result_that_differs_from_the_plan_is_refused(logs):

@@ -10,7 +10,7 @@ not read a log. ``startup_check`` guards the other files.
 
 Each loss is remembered by the path of its file or topic, such as ``orders/``, until an update
 succeeds. None of the broker's work excuses such a path, because compaction or a new topic with the
-same name would soon make the loss look like that work. Only an operator can accept a lost log.
+same name would soon make the loss look like that work. Only a rebuild gives up a lost log.
 
 A repair replaces the logs that it mends, while the broker is stopped. The copy may have the damaged
 version of such a log, so only a comparison of the records can decide about it (``update``).

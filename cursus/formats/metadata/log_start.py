@@ -23,7 +23,7 @@ from cursus.formats.crc32c import crc32c
 MAX_BYTES: Final = 1 << 20
 #: Beyond this number of removals, the oldest ones by retention are merged.
 _MAX_REMOVALS: Final = 32
-#: ``lost`` offsets were gone before retention reached them, and an operator can accept that.
+#: ``lost`` offsets were gone before retention reached them, and a rebuild accepts that as final.
 #: ``unknown`` ones were gone before the first record, as in the storage of an earlier release.
 Cause = Literal["retention", "lost", "accepted_loss", "unknown"]
 

@@ -217,9 +217,9 @@ class Groups:
         self.appended[partition].append(Record(key=record.key().encode(), payload=payload))
         self._changed.add(name)
 
-    def accounts_for(self, commit: StagedOffset) -> bool:
+    def accounts_for(self, commit: StagedOffset, *, was_stored: bool) -> bool:
         """Can the journal keep this commit, without a startup check reporting it as lost?"""
-        if self.history.keeps is None and commit.group not in self._changed:
+        if was_stored and self.history.keeps is None and commit.group not in self._changed:
             return True
         if (group := self.planned.get(commit.group)) is None:
             return False

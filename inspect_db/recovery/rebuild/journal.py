@@ -121,8 +121,11 @@ class JournalPlan:
 
     def _finish_commit(self, state: Transaction) -> Transaction:
         incomplete = self._traces.find_incomplete_topics(state)
-        offsets = [it for it in state.offsets if self._groups.accounts_for(it)]
-        if state.state != "committed":
+        was_stored = state.state == "committed"
+        offsets = [
+            it for it in state.offsets if self._groups.accounts_for(it, was_stored=was_stored)
+        ]
+        if not was_stored:
             state = _end(state, "committed")
         if incomplete or len(offsets) < len(state.offsets):
             messages = [it for it in state.messages if it.topic not in incomplete]

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from cursus.formats.metadata.checkpoints import ProducerEntry
-from cursus.replay.plan import Partition
+from cursus.replay.checks.producers import read_checkpoint
 from inspect_db.recovery.rebuild.log_records import ChosenRecords
 from inspect_db.salvage.reading import blocks
 from inspect_db.salvage.reading.extents import Extents, covers_offsets
@@ -20,9 +20,16 @@ from inspect_db.salvage.reading.log import Log
 _Last = tuple[int, ...]
 
 
-def list_producers(log: Log, old: Partition, chosen: ChosenRecords) -> dict[str, ProducerEntry]:
-    """Return the entries of the new checkpoint. ``old`` is the startup check of the old log."""
-    stored = old.producers.checkpoint.producers if old.producers.checkpoint else {}
+def list_producers(log: Log, chosen: ChosenRecords) -> dict[str, ProducerEntry] | None:
+    """Return the entries of the new checkpoint, or ``None`` if the old log has no valid one."""
+    if (old := log.plan.partitions.get(log.key)) is None:
+        return None
+    checkpoint = old.producers.checkpoint
+    if not old.is_opened_by_broker and (file := log.evidence.get(old.producers.path)):
+        checkpoint, _ = read_checkpoint(log.evidence, file.path, file.type)
+    if checkpoint is None:
+        return None
+    stored = checkpoint.producers
     from_log = old.producers.from_log
     offsets = np.array([it.offset or 0 for it in from_log.values()], np.uint64)
     stays = covers_offsets(chosen.extents, offsets) & ~np.isin(offsets, list(log.changed))
@@ -34,7 +41,8 @@ def list_producers(log: Log, old: Partition, chosen: ChosenRecords) -> dict[str,
     unconfirmed = {
         name for name, it in stored.items() if surviving.get(name, ()) < (it.epoch, it.sequence)
     }
-    for name, last in _read_backwards(log, _select_to_read(log, chosen)) if unconfirmed else ():
+    unseen = _select_to_read(log, chosen) if old.is_opened_by_broker else chosen.extents
+    for name, last in _read_backwards(log, unseen) if unconfirmed else ():
         if name in unconfirmed:
             surviving[name] = max(last, surviving.get(name, ()))
             unconfirmed.remove(name)

@@ -58,10 +58,11 @@ class SegmentPlan:
 
 
 def list_old_bases(log: Log, extents: Extents) -> set[int]:
-    """Return the names of the directory's live segments, and of those that supply ``extents``."""
+    """Return the names of the live and lost segments, and of those that supply ``extents``."""
     sources = (log.segments[it] for it in np.unique(extents["segment"]).tolist())
     live = (it for it in log.own_segments if not it.ref.deleted)
-    return {it.ref.base for it in (*live, *sources) if isinstance(it, Segment)}
+    bases = {it.ref.base for it in (*live, *sources) if isinstance(it, Segment)}
+    return bases | log.gap_classifier.vanished_bases
 
 
 def choose_bases(old_bases: Iterable[int], losses: Iterable[Loss], start: int) -> list[int]:

@@ -75,12 +75,12 @@ def destroy_last_record(log_dir, key):
     zero(path, *[data[: data.rindex(key.encode())].count(b"cursus.consumer.")] * 2)
 
 
-def begin(log_dir, *states):
-    """Stage the payment ``late`` for the ID ``late``, and the offset 14 for ``notify``."""
+def begin(log_dir, *states, commit=("rides", "notify", 14)):
+    """Stage the payment ``late`` for the ID ``late``, and a group's offset in a topic."""
     now = this_machine().moment()
     state = {"id": "late", "producer": "txn-late", "created_at": now, "updated_at": now}
     state["messages"] = [StagedRecord("payments", 0, Message("txn-late", 1, payload="late"))]
-    state["offsets"] = [StagedOffset("rides", "notify", "m", 1, 0, 14, 1)]
+    state["offsets"] = [StagedOffset(*commit[:2], "m", 1, 0, commit[2], 1)]
     with engine(log_dir) as storage:
         for revision, name in enumerate(states, 1):
             storage.journal_append(state | {"state": name, "revision": revision})
@@ -170,6 +170,16 @@ def test_only_a_commit_that_has_lost_a_record_leaves_the_journal(logs):
         "committed",
         {"rides": {0: 14}},
     )
+
+
+def test_a_decided_commit_drops_an_offset_that_its_group_must_not_get(logs):
+    with engine(logs) as storage:
+        storage.register_group("audit", "payments", 1)
+        storage.commit_offsets("audit", "payments", {0: 30})  # the end of the log
+    begin(logs, "open", "committing", commit=("payments", "audit", 31))
+    _, result = rebuild(logs)
+    assert result.journal.transactions["late"].state == "committed"
+    assert result.consumers.groups["audit"].offsets == {"payments": {0: 30}}
 
 
 def test_commits_that_a_log_has_lost_are_not_reported_for_ever(logs, history):

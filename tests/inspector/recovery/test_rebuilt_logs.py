@@ -17,7 +17,7 @@ from cursus.broker.settings import Settings
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.repair.lost_records import ScannedLogs
 from cursus.evidence.repair.plan import find_originals
-from cursus.formats.metadata import log_start
+from cursus.formats.metadata import log_start, manifest
 from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
 from cursus.formats.segment.record_checksums import ChecksumFile
@@ -351,20 +351,19 @@ def test_a_producer_that_is_ahead_of_its_log_shows_a_lost_end(site):
     assert site.rebuild().losses == ((27, JUMP - 1, "unknown_end"),)
 
 
-@pytest.mark.parametrize("has_manifest", [True, False])
-def test_a_retry_is_a_duplicate_unless_its_record_was_the_lost_end(site, has_manifest):
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_retry_is_a_duplicate_unless_its_record_was_the_lost_end(site, is_declared):
     def make(n):  # "old" expires, "mid" loses its last record, and "new" is behind the damage
         return send((b"old", b"mid", b"new")[n // 10], n % 10 + 1)
 
     expire_first_segment(site.fill(make=make, idempotent=True, retention_hours=24 * 3650))
     site.overwrite(10, 19)
     site.overwrite(20, 20)
-    if has_manifest:
-        site.rebuild()
-    else:
-        shutil.copytree(site.log_dir, copy := site.folder / "copy")
-        (site.log_dir / layout.MANIFEST).unlink()
-        site.rebuild(copy)
+    shutil.copytree(site.log_dir, copy := site.folder / "copy")
+    if not is_declared:  # so the startup check does not read the checkpoint
+        others = [it for it in plan_of(site.log_dir).manifest.by_name.values() if it.name != "t"]
+        (site.log_dir / layout.MANIFEST).write_bytes(manifest.encode(others))
+    site.rebuild(copy)
     checkpoint = json.loads((site.log_dir / "t/partition_0.producers").read_text())
     assert {name: it["seq"] for name, it in checkpoint.items()} == {"old": 10, "mid": 9, "new": 10}
     with site.running() as storage:

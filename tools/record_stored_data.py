@@ -3,10 +3,10 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup, a series of backups, a live copy, a recovery, a restored
-directory, the files that accidents leave and a database of each kind (``record_databases.py``) go
-to ``tests/stored/VERSION``, and the larger databases of a new schema to
-``tests/stored/databases``.
+expectations, an export, a backup, a series of backups, a live copy, a recovery, a restored and a
+repaired directory, the files that accidents leave and a database of each kind
+(``record_databases.py``) go to ``tests/stored/VERSION``, and the larger databases of a new schema
+to ``tests/stored/databases``.
 
 Then replace the three DRAFT texts in ``case.json``.
 """
@@ -61,9 +61,20 @@ FILES_WITH_PATHS = (
     "recovery/new-report.*",
     "*/backups/*.yaml",
     "live/copy/*.json",
-    f"restore/logs/{layout.RESTORE_HISTORY}",
+    f"*/logs/{layout.RESTORE_HISTORY}",
+    "repair/old/rebuild-1/new-report.*",
 )
-ARCHIVES = ("exports", "backup", "series", "accidents", "live", "history", "recovery", "restore")
+ARCHIVES = (
+    "exports",
+    "backup",
+    "series",
+    "accidents",
+    "live",
+    "history",
+    "recovery",
+    "restore",
+    "repair",
+)
 #: Queries that need other parameters are not recorded.
 PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": "visit-00049"}}
 
@@ -188,6 +199,17 @@ def write_restore(folder: Path) -> None:
     hide_path(str(folder / "restored.db"), str(folder.parent))
 
 
+def write_repair(folder: Path) -> None:
+    """Write a rebuilt log directory with loss records, and its archive."""
+    folder.mkdir()
+    write(str(folder / "logs"))
+    segment = folder / "logs" / SEGMENT
+    segment.write_bytes(segment.read_bytes().replace(b"other", b"Other"))
+    (folder / "logs/parcels" / layout.segment_log(0, 2)).unlink()
+    words = ["repair", "--log-dir", "logs", "--archive", "old", "--execute", "--accept-loss"]
+    subprocess.run([Path(sys.executable).with_name("cursus"), *words], cwd=folder, check=True)
+
+
 def hide_path(database: str, scratch: str) -> None:
     """Replace the temporary directory in the values of a database."""
     with closing(sqlite3.connect(database)) as writing:
@@ -240,6 +262,7 @@ def main(version: str) -> None:
         write_live_copy(Path(scratch, "live"))
         write_history(Path(scratch, "history"))
         write_restore(Path(scratch, "restore"))
+        write_repair(Path(scratch, "repair"))
         for pattern in FILES_WITH_PATHS:
             for path in Path(scratch).glob(pattern):
                 path.write_text(path.read_text().replace(scratch, "/srv/cursus"))

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from cursus.evidence import known_scans
 from cursus.host.pool import Pool
 from cursus.host.processes import usable_processes
 from cursus.replay import startup
@@ -42,7 +43,13 @@ def plan(
 ) -> Plan:
     """Return the same plan as :func:`cursus.replay.startup.plan`, using several cores."""
     surveyed = survey(evidence)
-    with scan_in_processes(evidence, list(surveyed.segments), usable_processes()) as scans:
+    segments = [(it, known_scans.recall(evidence, it)) for it in surveyed.segments]
+    unknown = [files for files, known in segments if known is None]
+    with scan_in_processes(evidence, unknown, usable_processes()) as new_scans:
+        scans = (
+            known or known_scans.remember(evidence, files, next(new_scans))
+            for files, known in segments
+        )
         return startup.judge(evidence, surveyed, scans, config, as_of, for_writer=for_writer)
 
 

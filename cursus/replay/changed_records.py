@@ -25,9 +25,17 @@ from cursus.formats.segment.record_checksums import (
     States,
 )
 from cursus.formats.segment.text_column import UInt64s
+from cursus.replay.batches import ColumnBatch
 from cursus.replay.copied_folders import MISMATCH, find_origin
 from cursus.replay.finding_limits import MAX_FINDINGS
-from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan, Visit
+from cursus.replay.interfaces import (
+    Evidence,
+    PlainSpan,
+    RecordBatch,
+    SegmentRef,
+    SegmentScan,
+    Visit,
+)
 from cursus.replay.losses import RECORD_CHANGED as RECORD_CHANGED
 from cursus.replay.verdicts import startup_step_of_log
 
@@ -38,6 +46,8 @@ CHANGED_ADVICE: Final = (
 )
 #: People search their logs for this phrase.
 _HAS_CHANGED: Final = "has changed since it was written"
+#: A shorter span saves less than it costs to read around it.
+MIN_SPAN_BYTES: Final = 1 << 18
 #: Receives a batch, the state of each record, and the second of its append or else 0.
 VisitChecks = Callable[[RecordBatch, States, UInt64s], None]
 
@@ -89,6 +99,14 @@ def check_batch(file: ChecksumFile, batch: RecordBatch) -> tuple[States, Slots]:
     return states, slots
 
 
+def _is_plain(batch: RecordBatch) -> bool:
+    """Are the frames adjacent and in the current format, and no events or parts of transactions?"""
+    if not isinstance(batch, ColumnBatch) or isinstance(it := batch.columns(), ExtendedColumns):
+        return False
+    fields = it.transactional_id, it.transaction_state, it.transaction_marker, it.control_type
+    return all(field.all_empty for field in fields) and not it.aggregate_version.any()
+
+
 class ChangedFrame(NamedTuple):
     """The place of a changed record in its log, and the offset with which it was written."""
 
@@ -120,6 +138,7 @@ class ChangedRecords:
         self._file, self._ref, self._limit, self._on_checks = file, ref, limit, on_checks
         self._frames: list[ChangedFrame] = []
         self._count = self.checked = 0
+        self.plain_spans: list[PlainSpan] = []
 
     def check(self, batch: RecordBatch) -> None:
         """Check the next records."""
@@ -129,12 +148,13 @@ class ChangedRecords:
             return
         data, starts, lengths, positions, offsets = batch.frames()
         first, whole = int(offsets[0]), data[starts[0] : starts[-1] + lengths[-1]]
-        if (
-            batch.reachable
-            and not self._on_checks
-            and self._file.confirms(whole, first, len(batch))
-        ):
-            self.checked += self._file.count_slots(first, len(batch))
+        # After damage, a batch can have gaps, and a record can have come from another place.
+        is_dense = batch.reachable or bool((np.diff(offsets) == 1).all())
+        if is_dense and not self._on_checks and self._file.confirms(whole, first, len(batch)):
+            count = self._file.count_slots(first, len(batch))
+            self.checked += count
+            if count == len(batch) and len(whole) >= MIN_SPAN_BYTES and _is_plain(batch):
+                self.plain_spans.append(PlainSpan(int(positions[0]), len(whole), first, count))
             return
         states, slots = check_batch(self._file, batch)
         if self._on_checks:  # a slot that does not match may be that of another record

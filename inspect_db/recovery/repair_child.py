@@ -14,7 +14,7 @@ from cursus.console import progress
 from cursus.console.display import safe_line
 from cursus.console.name_lists import join_first
 from cursus.console.shell import quote
-from cursus.evidence import confirm, parallel_scan
+from cursus.evidence import confirm, known_scans, parallel_scan
 from cursus.evidence.copies import freeze_copies
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.gc_tuning import collect_rarely
@@ -143,6 +143,7 @@ class RepairInspector:
             checked = confirm.open_and_check(log_dir, config, now, for_writer=True)
             return self._stack.enter_context(checked)
         evidence = self._stack.enter_context(LogDirectory.at(log_dir, holds_lock=True))
+        self._stack.enter_context(known_scans.share_scans())
         with progress.stage("checking", sum_file_sizes(evidence)):
             return evidence, parallel_scan.plan(evidence, config, now, for_writer=True)
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from cursus import layout
 from cursus.catalogue.findings import Finding
+from cursus.evidence.scan.vectorized import revisit
 from cursus.formats.crc32c import crc32c
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
@@ -258,7 +259,20 @@ def _find_intact_runs(evidence: Evidence, suspect: Suspect, file: ChecksumFile) 
     if not suspect.is_damaged and not suspect.is_compacted:
         return [_IntactRun(ref.base, scan.expected_next, 0, scan.end_position)]
     runs: list[_IntactRun] = []
-    evidence.scan(ref, lambda batch: runs.extend(_list_intact_runs(file, batch)))
+
+    def visit(batch: RecordBatch) -> None:
+        runs.extend(_list_intact_runs(file, batch))
+
+    if spans := scan.list_inner_spans():
+        with suppress(OSError), evidence.open(ref.path) as source:
+            if revisit(source, scan, visit, spans):
+                runs += (
+                    _IntactRun(it.first_offset, it.first_offset + it.records, it.position, it.end)
+                    for it in spans
+                )
+                return _drop_misplaced_runs(ref.base, runs)
+        runs.clear()
+    evidence.scan(ref, visit)
     return sorted(runs) if file.is_packed else _drop_misplaced_runs(ref.base, runs)
 
 

@@ -21,6 +21,7 @@ stores no offsets, so the scan counts them.
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -41,7 +42,7 @@ from cursus.formats.segment.older_records import MIN_OLDER_BYTES, OlderLayout
 from cursus.formats.segment.older_records import A as LAYOUT_A
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
-from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
+from cursus.replay.interfaces import ByteSource, PlainSpan, SegmentRef, SegmentScan, Visit
 from cursus.replay.unwritten_blocks import add_marked_tail
 
 DEFAULT_TUNING: Final = Tuning()
@@ -89,12 +90,15 @@ def scan_segment(
     return add_marked_tail(head, begin(ref, visit=None, index=None, resume_from=head).run())
 
 
-def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
+def revisit(
+    source: ByteSource, scan: SegmentScan, visit: Visit, skipped: Sequence[PlainSpan] = ()
+) -> bool:
     """Pass the records that ``scan`` has found to ``visit`` again, without another search.
 
     ``scan.unreachable`` says where each *run* of valid frames after damage begins and ends. To read
     a run, this function pretends that the file ends with it, and resumes a scan at its start. All
-    batches are therefore marked ``reachable``.
+    batches are therefore marked ``reachable``. The ``skipped`` spans, which come from
+    ``scan.list_inner_spans``, are neither read nor visited.
 
     Returns False if that does not give the same records. The caller must then discard the batches,
     and call :func:`scan_segment`.
@@ -103,20 +107,37 @@ def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
     highest_offset = max((run.last_offset for run in scan.unreachable), default=0)
     if LAYOUT_A in scan.layouts and (len(scan.layouts) > 1 or highest_offset >= MAX_IMPLIED_OFFSET):
         return False  # only the search knows from where it has counted these offsets
-    before_damage = scan_segment(source, replace(ref, size=scan.end_position), visit)
-    if (before_damage.end, before_damage.record_count) != ("clean", scan.record_count):
-        return False
-    for run in scan.unreachable:
-        # After a loss, the offsets of layout A are estimated, by counting on from the last one.
-        up_to_run_end = replace(ref, size=run.position + run.length, estimated=True)
-        previous_offset = run.first_offset - 1 if run.first_offset else None
-        resume_point = replace(
-            before_damage, end_position=run.position, record_count=0, last_offset=previous_offset
+    first_end = min([scan.end_position, *(it.position for it in skipped)])
+    first = scan_segment(source, replace(ref, size=first_end), visit)
+
+    def has_records(start: int, end: int, offset: int, expected: int) -> bool:
+        """Visit the frames from ``start`` to ``end``, of which the first has this offset."""
+        spans = [it for it in skipped if start <= it.position < end]
+        starts = [(start, offset), *((it.end, it.first_offset + it.records) for it in spans)]
+        ends = [*(it.position for it in spans), end]
+        found = sum(it.records for it in spans)
+        for (position, next_offset), stop in zip(starts, ends, strict=True):
+            if position == stop:
+                continue
+            previous = next_offset - 1 if next_offset else None
+            resume_at = replace(first, end_position=position, record_count=0, last_offset=previous)
+            # After a loss, the offsets of layout A are estimated, by counting on from the last one.
+            part = replace(ref, size=stop, estimated=True)
+            rescan = scan_segment(source, part, visit, resume_from=resume_at)
+            if rescan.end != "clean":
+                return False
+            found += rescan.record_count
+        return found == expected
+
+    remaining = scan.record_count - first.record_count
+    return (
+        first.end == "clean"
+        and has_records(first_end, scan.end_position, first.expected_next, remaining)
+        and all(
+            has_records(it.position, it.position + it.length, it.first_offset, it.records)
+            for it in scan.unreachable
         )
-        rescan = scan_segment(source, up_to_run_end, visit, resume_from=resume_point)
-        if (rescan.end, rescan.record_count) != ("clean", run.records):
-            return False
-    return True
+    )
 
 
 class _ColumnScan(Scan):

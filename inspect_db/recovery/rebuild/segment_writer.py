@@ -25,7 +25,7 @@ from cursus.formats.segment import compaction_marker, offset_index, record_check
 from cursus.formats.segment.columns import PADDING_BYTES, record_prefix
 from cursus.formats.segment.frames import RecordFrames, sliding_view
 from cursus.formats.segment.record_checksums import INTACT, Slots
-from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
+from cursus.formats.segment.text_column import Bytes, Int64s, Mask, UInt64s
 from cursus.host.private_files import open_private, write_private
 from cursus.replay.changed_records import open_checksums
 from cursus.replay.index_check import index_prefix
@@ -59,18 +59,22 @@ class _Output:
     def __init__(self, segment: SegmentPlan, log_file: BinaryIO, slots_file: BinaryIO) -> None:
         self._log_file, self._slots_file = log_file, slots_file
         self.base, self.is_packed = segment.base, segment.needs_marker
-        self.index: list[tuple[int, int]] = []
-        self.size = self.last_crc = 0
+        self.index = bytearray()
+        self.size = self.last_crc = self._indexed = 0
         self.has_slots = self.ends_in_loss_record = False
 
     def add_frames(self, data: bytes | memoryview, offsets: UInt64s, starts: Int64s) -> None:
         """Append frames. Of those at ``starts``, the index gets the ones that a broker would."""
         interval, positions = offset_index.DEFAULT_INTERVAL, starts + self.size
-        next_rows = np.searchsorted(positions, positions + interval)
-        row = int(np.searchsorted(positions, (self.index[-1][1] if self.index else 0) + interval))
-        while row < len(positions):
-            self.index.append((offsets.item(row), positions.item(row)))
-            row = next_rows.item(row)
+        next_rows = np.searchsorted(positions, positions + interval).tolist()
+        row, rows = int(np.searchsorted(positions, self._indexed + interval)), []
+        while row < len(next_rows):
+            rows.append(row)
+            row = next_rows[row]
+        if rows:
+            self._indexed = positions.item(rows[-1])
+            entries = np.column_stack([offsets[rows], positions[rows].astype(np.uint64)])
+            self.index += entries.astype(">u8").tobytes()
         self.size += self._log_file.write(data)
 
     def add_slots(self, data: bytes, *, has_any: bool) -> None:
@@ -142,7 +146,7 @@ class SegmentWriter:
                     self._write_block(block, output)
         if not output.has_slots:
             os.unlink(checksums_path)
-        return offset_index.encode(output.index)
+        return bytes(output.index)
 
     def _copy_range(self, extents: Extents, output: _Output) -> Extents:
         """Copy a long range with its slots and index entries. Return what cannot be copied so."""
@@ -153,7 +157,8 @@ class SegmentWriter:
             return extents
         if (index := _read_index(source)) is None:
             return extents
-        with source.open() as file, open_checksums(source.evidence, source.ref) as slots:
+        evidence, buffer = source.evidence, bytearray()
+        with evidence.open(source.ref.path) as file, open_checksums(evidence, source.ref) as slots:
             slots = slots if is_checked else None
             if is_checked:
                 before = slots.read_crc_before(int(extents["offset"][0])) if slots else None
@@ -162,26 +167,29 @@ class SegmentWriter:
             for block in _split_into_blocks(extents):
                 first, count = int(block["offset"][0]), int(block["record_count"].sum())
                 begin, size = int(block["position"][0]), int(block["length"].sum(dtype=np.int64))
-                data = file.pread(size, begin)
+                if len(buffer) < size:  # new memory costs more than the read that fills it
+                    buffer = bytearray(size + _BLOCK_BYTES)
+                data = np.frombuffer(buffer, np.uint8, size)
+                data = data[: file.pread_into(data.data, begin)]
                 is_confirmed = slots is None or (
                     slots.confirms(data, first, count) and slots.count_slots(first, count) == count
                 )
                 if len(data) < size or not is_confirmed:
                     return extents[extents["offset"] >= first]
                 offsets, starts = self._select_entries(index, data, begin)
-                output.add_frames(data, offsets, starts)
+                output.add_frames(data.data, offsets, starts)
                 copied = slots.read_slots(first, count) if slots else bytes(count * _SLOT_BYTES)
                 output.add_slots(copied, has_any=is_checked)
                 output.ends_in_loss_record = False
         return extents[:0]
 
-    def _select_entries(self, index: UInt64s, data: bytes, begin: int) -> tuple[UInt64s, Int64s]:
+    def _select_entries(self, index: UInt64s, data: Bytes, begin: int) -> tuple[UInt64s, Int64s]:
         """Return the right entries for ``data``. No check has seen those after damage."""
         width = len(self._prefix) + _OFFSET_BYTES
         limits = np.array([begin, begin + len(data) - LENGTH_BYTES - width], np.uint64)
         offsets, positions = index[slice(*np.searchsorted(index[:, 1], limits))].T
         starts = positions.astype(np.int64) - begin
-        heads = sliding_view(np.frombuffer(data, np.uint8), width)[starts + LENGTH_BYTES]
+        heads = sliding_view(data, width)[starts + LENGTH_BYTES]
         fields = heads.view([("prefix", f"V{len(self._prefix)}"), ("offset", ">u8")])
         is_right = (fields["prefix"] == np.void(self._prefix)) & (fields["offset"] == offsets)
         return offsets[is_right], starts[is_right]
@@ -259,7 +267,8 @@ def _read_index(segment: Segment) -> UInt64s | None:
     if entry is None or (index := index_prefix(segment.evidence, entry)) is None:
         return None
     rows: UInt64s = np.column_stack([index.offsets, index.positions])
-    return rows[rows[:, 1] < segment.ref.size]
+    # In this order, a search for a position does not first copy its column.
+    return np.asfortranarray(rows[rows[:, 1] < segment.ref.size])
 
 
 def _are_adjacent(extents: Extents) -> Mask:

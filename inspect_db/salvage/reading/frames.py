@@ -54,7 +54,7 @@ from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
 from cursus.replay.changed_records import check_batch, open_checksums
-from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.interfaces import Evidence, PlainSpan, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
@@ -267,19 +267,31 @@ class Segment:
 
     def _scan(self, startup_scan: SegmentScan | None) -> SegmentScan:
         """Find the records. The startup check has already searched a damaged segment for them."""
-        if (
-            startup_scan is not None
-            and startup_scan.end == "damaged"
-            and not _may_have_trailing_bytes(startup_scan)
-        ):
-            with suppress(OSError), self.evidence.open(self.ref.path) as source:
-                if (
-                    revisit(source, startup_scan, self._add_batch)
-                    and not self._has_repeated_offsets()
-                ):
-                    return startup_scan
-            self._pending_extents = []
+        if startup_scan is not None and not _may_have_trailing_bytes(startup_scan):
+            trusts_checksums = self._checksums and not (self._is_wrong or self._is_older_release)
+            spans = startup_scan.list_inner_spans() if trusts_checksums else []
+            if spans or startup_scan.end == "damaged":
+                with suppress(OSError), self.evidence.open(self.ref.path) as source:
+                    if (
+                        revisit(source, startup_scan, self._add_batch, spans)
+                        and not self._has_repeated_offsets()
+                    ):
+                        self._add_spans(spans)
+                        return startup_scan
+                self._pending_extents = []
         return self.evidence.scan(self.ref, self._add_batch)
+
+    def _add_spans(self, spans: Sequence[PlainSpan]) -> None:
+        """Add an extent for each span that the scan has skipped, at its place in the file."""
+        if not spans:
+            return
+        extents = np.zeros(len(spans), EXTENT_DTYPE)
+        names = "position", "length", "offset", "record_count"
+        for name, values in zip(names, zip(*spans, strict=True), strict=True):
+            extents[name] = values
+        extents["segment"], extents["checked"] = self._number, True
+        extents = np.concatenate([extents, *self._pending_extents])
+        self._pending_extents = [extents[np.argsort(extents["position"])]]
 
     def _has_repeated_offsets(self) -> bool:
         """Does an older log repeat an offset? Then its records must be checked one by one."""

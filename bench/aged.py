@@ -4,7 +4,8 @@
     python -m bench "tenfold aged"    ten times as many of each, once
 
 The times are CPU times of all processes, and include the startup of Python. The memory is the peak
-of all processes together, or the resident peak of one process if that is higher.
+of all processes together, or the resident peak of one process if that is higher. ``recover`` is a
+rebuild, which keeps the offsets.
 """
 
 import asyncio

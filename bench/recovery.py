@@ -7,6 +7,9 @@
     python -m bench "tenfold downtime"      ten times the records, events and snapshots, and a mixed
                                             store that checks the estimate of docs/performance.md
 
+The stores of ``downtime`` have lost their manifest, so that they are translated. ``bench.repair``
+measures storage that keeps its offsets.
+
 The downtime is wall time. The other times are CPU times of all processes, and the broker that
 receives the restore is counted apart. All include the startup of Python.
 """
@@ -136,7 +139,7 @@ def recovery(scale: Scale, count: int) -> Figures:
 
 
 def downtime(kind: str, count: int, scale: Scale, runs: int = 3) -> Figures:
-    """Compare the wall time of ``recover`` and ``replace`` with that of writing the records."""
+    """Compare the wall time of a translation and ``replace`` with that of writing the records."""
     done: dict[str, list[Command]] = {"recover": [], "replace": []}
     with scale.place() as place:
         count = 800 if scale.quick else count
@@ -145,6 +148,7 @@ def downtime(kind: str, count: int, scale: Scale, runs: int = 3) -> Figures:
         else:
             writing = written_data.write(place / "damaged", kind, count)
         written_data.zero_a_sector(place / "damaged")
+        (place / "damaged" / layout.MANIFEST).unlink()
         size = sum(path.stat().st_size for path in place.glob("damaged/*/*.log"))
         for _ in range(min(scale.runs, runs)):
             work = place / "work"

@@ -1,6 +1,7 @@
 """Compare ``cursus repair`` with ``cursus backup``, for one zeroed sector in a broker's logs.
 
 python -m bench "repair sector"         2 GB in segments of the default size
+python -m bench "repair transactions"   0.2 GB of transactions; also with records or events
 python -m bench "repair beside"         a twentieth of that, alone and beside intact logs
 """
 
@@ -12,12 +13,15 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bench import written_data
+from bench import aged_data, written_data
 from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.index import Command
+from bench.server import started
 
 #: This many records make 2 GB, and fill almost two segments of the default size.
 _RECORDS: Final = 9_000_000
+#: The number of each of these that makes about 0.2 GB in four partitions.
+_KINDS: Final = {"records": 1_000_000, "events": 1_000_000, "transactions": 300_000}
 _cursus: Final = partial(Command, program="cursus.cli.main")
 
 
@@ -26,6 +30,7 @@ def benchmarks() -> list[Benchmark]:
     goals = [Goal("rebuild_to_backup", at_most=2), Goal("put_back_mib", at_most=300)]
     return [
         Benchmark("repair sector", measure_sector, goals),
+        *(Benchmark(f"repair {kind}", partial(measure_kind, kind)) for kind in _KINDS),
         Benchmark("repair beside", measure_intact_data, [Goal("added_checks", at_most=2)]),
     ]
 
@@ -46,20 +51,34 @@ def _repair(damaged: Path, work: Path, *options: str) -> Command:
 
 
 def measure_sector(scale: Scale) -> Figures:
+    """Compare the commands on one partition that a broker has written."""
+    with scale.place() as place:
+        written_data.write(place / "written", "segment", 800 if scale.quick else _RECORDS)
+        return _compare_with_backup(place, min(scale.runs, 3))
+
+
+def measure_kind(kind: str, scale: Scale) -> Figures:
+    """Compare the commands on one of the kinds of :mod:`bench.aged_data`."""
+    with scale.place() as place:
+        aged_data.KINDS[kind](place / "written", 2000 if scale.quick else _KINDS[kind])
+        with started(place / "written"):  # the first start creates files
+            pass
+        return _compare_with_backup(place, min(scale.runs, 3))
+
+
+def _compare_with_backup(place: Path, runs: int) -> Figures:
     """Run a backup, a repair from that backup, and a repair without any copy."""
     done: dict[str, list[Command]] = {"backup": [], "put_back": [], "rebuild": []}
-    with scale.place() as place:
-        log_dir, backup, runs = place / "written", place / "backup", range(min(scale.runs, 3))
-        written_data.write(log_dir, "segment", 800 if scale.quick else _RECORDS)
-        for _ in runs:
-            shutil.rmtree(backup, ignore_errors=True)
-            done["backup"].append(_cursus("backup", "--log-dir", str(log_dir), "-o", str(backup)))
-        written_data.zero_a_sector(log_dir)
-        found = {"logs_mib": sum(it.stat().st_size for it in log_dir.glob("*/*.log")) / (1 << 20)}
-        for _ in runs:
-            done["put_back"].append(_repair(log_dir, place, "--from", str(backup)))
-            done["rebuild"].append(_repair(log_dir, place, "--accept-loss"))
-        subprocess.run(["chmod", "-R", "u+w", str(place)], check=True)  # an archive is read-only
+    log_dir, backup = place / "written", place / "backup"
+    for _ in range(runs):
+        shutil.rmtree(backup, ignore_errors=True)
+        done["backup"].append(_cursus("backup", "--log-dir", str(log_dir), "-o", str(backup)))
+    written_data.zero_a_sector(log_dir)
+    found = {"logs_mib": sum(it.stat().st_size for it in log_dir.glob("*/*.log")) / (1 << 20)}
+    for _ in range(runs):
+        done["put_back"].append(_repair(log_dir, place, "--from", str(backup)))
+        done["rebuild"].append(_repair(log_dir, place, "--accept-loss"))
+    subprocess.run(["chmod", "-R", "u+w", str(place)], check=True)  # an archive is read-only
     for name, commands in done.items():
         found[f"{name}_s"] = median(item.seconds for item in commands)
         found[f"{name}_cpu_s"] = median(item.cpu_seconds for item in commands)

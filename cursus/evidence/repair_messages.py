@@ -55,6 +55,8 @@ class Decision(NamedTuple):
     verdict_command: str
     #: A copy has, or may have, data that the remedy does not bring back.
     is_behind_copy: bool
+    #: The verdict's optional steps that save data which only a copy has.
+    offers: Sequence[str]
     repaired: Repaired | None
 
 

@@ -37,6 +37,7 @@ from cursus.host.user_files import read_limited
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.bootstrap.cutover import RecoveryPaths
+from inspect_db.check.assessment import Offer, Step
 from inspect_db.check.steps import format_step, lay_out
 from inspect_db.failure import Failure
 from inspect_db.incident.assess import assess
@@ -134,6 +135,7 @@ class RepairInspector:
             steps=[line for number, it in steps for line in format_step(f"{number}.", lay_out(it))],
             verdict_command=_format_verdict_command(context),
             is_behind_copy=found.is_behind_backup,
+            offers=_format_offers(found.offers),
             repaired=_describe_repair(repair) if repair else None,
         )
 
@@ -225,6 +227,11 @@ def _choose_sources(question: Question) -> tuple[list[str], list[str]]:
     for path in paths:
         notes += describe_choice(path, choose_copies(path, question.log_dir))
     return paths, notes
+
+
+def _format_offers(offers: Sequence[Offer]) -> list[str]:
+    steps = (Step(safe_line(it.text), it.command) for it in offers if it.backup_path)
+    return [line for it in steps for line in format_step("-", lay_out(it))]
 
 
 def _format_verdict_command(context: CommandContext) -> str:

@@ -255,7 +255,8 @@ def test_a_broker_with_the_same_archive_keeps_the_files_that_it_has_archived_mea
     shutil.copytree("log", "other")
     zero_block(Path("other/orders", SECOND.name))
     damaged = read_bytes("other")
-    Path("log", layout.MANIFEST).unlink()
+    for path in FIRST.parent.glob(f"{FIRST.stem}.*"):  # a rebuild that needs no consent
+        path.unlink()
     other = "--log-dir other --archive shared --execute --accept-loss"
     run_meanwhile(monkeypatch, "preview", lambda: repair(other))
     assert repair(WHOLE.replace("--archive archive", "--archive shared"))[0] == 0

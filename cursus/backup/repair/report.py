@@ -200,6 +200,11 @@ def describe_next_step(
 def _mention_copies(decision: Decision) -> Iterator[str]:
     if decision.is_behind_copy:
         yield f"A copy may have data that it lacks. To see which, run `{decision.verdict_command}`."
+    if decision.offers:
+        yield (
+            "No repair puts back what was removed on purpose, or what later writes contradict, "
+            "such as events whose versions were used again. You can still save it from the copy:"
+        )
 
 
 def _warn_of_volatile_disk(archive: str, log_dir: str) -> Iterator[str]:

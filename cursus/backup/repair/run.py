@@ -92,6 +92,7 @@ class _Run:
                     present = topics.intersection(os.listdir(self._log_dir))
                     trees.sync_folders(self._disk, self._log_dir, present)
                 self._say(report.describe_healthy(request, decision))
+                self._pass_on(decision.offers)
                 return Outcome.GOOD
             case "in_place":
                 if is_locked or not request.execute:

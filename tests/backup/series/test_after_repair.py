@@ -144,7 +144,9 @@ def test_events_whose_versions_are_taken_stay_in_a_backup_that_is_kept(nights, s
     kept = nights.folder / "series-2030-01-02T030000Z" / expand("1")
     (offer,) = verdict_document(nights.log_dir, kept)["offers"]
     assert '4 records of "carts", which a repair has given up' in offer["text"]
-    assert "NOTHING TO REPAIR" in repair(f"--log-dir data --from {kept} --execute")[1]
+    said = repair(f"--log-dir data --from {kept} --execute")[1]
+    assert said.startswith("NOTHING TO REPAIR")
+    assert ('4 records of "carts"' in said, "inspect-db salvage" in said) == (True, True), said
     assert shop.read("carts") == events
 
 

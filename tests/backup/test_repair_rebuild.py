@@ -91,18 +91,24 @@ def test_a_loss_stops_the_command_and_its_printed_command_repairs(monkeypatch, s
 @pytest.mark.parametrize(
     ("damage", "copy"),
     [
-        (lambda: Path("log", layout.MANIFEST).unlink(), "fresh"),
-        (lambda: overwrite(Path("log", layout.MANIFEST), 4, b"\0"), "fresh"),
         (lambda: [it.unlink() for it in FIRST.parent.glob(f"{FIRST.stem}.*")], "fresh"),
         (lambda: zero_block(SECOND), "fresh.tar.gz"),
     ],
-    ids=["lost manifest", "damaged manifest", "segment and checksums", "packed copy"],
+    ids=["segment and checksums", "packed copy"],
 )
 def test_a_rebuild_that_loses_nothing_needs_no_consent(damage, copy):
     shutil.make_archive("fresh", "gztar", "fresh")
     damage()
     status, said = repair(f"--log-dir log --from {copy} --execute")
     assert (status, "is rebuilt" in said) == (0, True), said
+    assert_lacks([])
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda it: overwrite(it, 4, b"\0")])
+def test_settings_from_a_copy_need_consent_because_they_may_admit_a_removed_user(damage):
+    damage(Path("log", layout.MANIFEST))
+    assert_refused("The settings of 1 topic come from an earlier state", status=3)
+    assert repair(f"{WHOLE} --accept-loss")[0] == 0
     assert_lacks([])
 
 

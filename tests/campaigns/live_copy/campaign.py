@@ -355,10 +355,10 @@ class Seed:
 
     def accept_loss(self) -> bool:
         self.broker.stop()
-        status, text = self.run_command("repair", self.logs, "--accept-loss")
+        status, text = self.run_command("repair", self.logs, "--from", self.folder, "--accept-loss")
         self.note(f"cursus repair --accept-loss exits with {status}: {text:.300}")
         if status == 0:
-            self.ledger.deleted |= self.ledger.vanished
+            self.ledger.deleted |= self.ledger.vanished - self.ledger.find_records(self.logs)
         return status == 0
 
     def repair_from_copy(self) -> bool:

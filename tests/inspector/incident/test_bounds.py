@@ -58,9 +58,7 @@ def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_topic(logs, hist
     document = verdict_document(logs)
     assert kinds(document) == ["damaged_bytes", "missing"]
     assert figures(document)["carts", "possibly_missing"] == ("unknown", None)
-    assert ("carts", 10) in [
-        (it["topic"], it["records"]) for it in verdict_document(logs, history / "old")["offers"]
-    ]
+    assert figures(verdict_document(logs, history / "old"))["carts", "recoverable"][1] == 10
 
 
 def test_the_offset_of_a_group_does_not_count_markers_as_missing_records(logs, history):

@@ -664,8 +664,13 @@ def _read_restore_history(evidence: Evidence) -> bytes:
 
 def _was_emptied(log: CheckedLog) -> bool:
     """Has the log no record, except those after the gap that a start or a rebuild has left?"""
-    if not log.record_count or any(it.first <= log.log_start for it in log.lost_offsets[:1]):
+    if not log.record_count:
         return True
+    if log.lost_offsets and (loss := log.lost_offsets[0]).first <= log.log_start:
+        # The records after a lost start are old ones, and can be those of a recreated topic.
+        is_followed_by_loss = count_lost(log.lost_offsets, loss.last + 1, loss.last + 2) > 0
+        has_later_records = loss.last + 1 < log.log_end and not is_followed_by_loss
+        return not (loss.reason == "missing" and has_later_records)
     # A broker closes an empty segment for no other reason, and compaction would leave a marker.
     first = log.segments[0].segment
     return not (first.size or first.gaps_allowed)

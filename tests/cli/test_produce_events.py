@@ -40,6 +40,12 @@ def test_a_different_event_ends_the_input(produce, cursus, monkeypatch, chunk_by
     assert result.err.endswith("has not confirmed is line 2\n")
 
 
+def test_refused_events_are_not_called_lost(produce):
+    result = produce("ann 3 c", "ann 4 d")
+    assert (result.status, "lost" in result.err) == (1, False), result.err
+    assert "the next version is 1" in result.err
+
+
 @pytest.mark.parametrize(
     "before", [["ann 3 c"], ["ann 1 a", "ann 3 c"], ["ann 3 c", "ann 3 lost", "ann 4 d"]]
 )

@@ -162,7 +162,8 @@ def _explain_closed_topics(risks: Collection[Risk]) -> str:
         "--cleanup-policy POLICY --retention-hours 0 --retention-bytes 0 "
         f"{quote_operands(name)}`. "
         "To admit everyone, as a broker without logins needs it, put `--auth-policy open` in place "
-        "of both lists. POLICY is delete or compact, and 0 is the broker's default retention"
+        "of both lists. POLICY is delete or compact, and 0 is the broker's default retention. "
+        "That command cannot bring back `idempotent`, which needs `inspect-db recover --expect`"
     )
     if compacted := [risk for risk in risks if risk.sources]:
         text += f". Note that {_format_sources(compacted)} compacts {_format_topics(compacted)}"

@@ -66,6 +66,10 @@ class Built(NamedTuple):
     losses: Sequence[str]
     advice: Sequence[str]
     plan: Plan | None = None
+    #: The lines that say which records have come back, and from where.
+    returned: Sequence[str] = ()
+    #: Some of the advice is for applications, which must not go on before it is followed.
+    concerns_applications: bool = False
 
 
 class Inspector(Protocol):

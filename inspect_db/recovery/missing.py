@@ -46,10 +46,14 @@ def list_missing_after_rebuild(
     rebuild: Rebuild,
     topics_without_settings: Sequence[str],
     topics_with_old_settings: Sequence[str],
+    plain_logs: Collection[tuple[str, int]],
 ) -> Iterator[Missing]:
-    """Yield one entry for each kind of loss. The ranges are those that get loss records."""
+    """Yield one entry for each kind of loss. The ranges are those that get loss records.
+
+    No file shows a transaction in the ``plain_logs``, so a doubt about them would tell nothing.
+    """
     logs = list(rebuild.logs.values())
-    yield from _list_lost_offsets(logs)
+    yield from _list_lost_offsets(logs, rebuild.groups)
     yield from _list_lost_logs(report, "")
     yield from _list_held_back(logs)
     yield from _list_doubts(report, has_lost_records=any(it.losses for it in logs))
@@ -57,7 +61,12 @@ def list_missing_after_rebuild(
     if count := len(rebuild.left_out):
         text = "Left out topics or groups that no broker accepts. The old directory keeps them"
         yield Missing("left_out", count, text, rebuild.left_out)
-    if sentences := list(describe_incomplete(report.incomplete_transactions, None)):
+    incomplete = [
+        it
+        for it in report.incomplete_transactions
+        if it.certainty != "unknown" or (it.topic, it.partition) not in plain_logs
+    ]
+    if sentences := list(describe_incomplete(incomplete, None)):
         first, *others = (text.removesuffix(".") for text in sentences)
         yield Missing("transactions", count=None, text=first, details=tuple(others))
     yield from _list_lost_settings(topics_without_settings)
@@ -71,7 +80,7 @@ def list_missing_after_rebuild(
     yield from _list_unverified_groups(report)
 
 
-def _list_lost_offsets(logs: Sequence[LogPlan]) -> Iterator[Missing]:
+def _list_lost_offsets(logs: Sequence[LogPlan], groups: Sequence[GroupPlan]) -> Iterator[Missing]:
     """The records that are gone, and the ends of logs that may be."""
     losses = [(log, it) for log in logs for it in log.losses]
     if lost := [(log, it) for log, it in losses if it.reason not in {"held_back", "unknown_end"}]:
@@ -80,7 +89,7 @@ def _list_lost_offsets(logs: Sequence[LogPlan]) -> Iterator[Missing]:
         if count == 1:
             text = "The record at 1 offset is lost"
         ranges = (f"{_name_range(log, it)}, because {EXPLANATIONS[it.reason]}" for log, it in lost)
-        yield Missing("lost", count, text, tuple(ranges))
+        yield Missing("lost", count, text, (*ranges, *_list_unread(lost, groups)))
     if jumps := [(log, it) for log, it in losses if it.reason == "unknown_end"]:
         text = (
             f"The end of {format_quantity(len(jumps), 'partition')} is unknown, so records may be "
@@ -91,6 +100,22 @@ def _list_lost_offsets(logs: Sequence[LogPlan]) -> Iterator[Missing]:
             for log, it in jumps
         )
         yield Missing("unknown_end", count=None, text=text, details=tuple(ends))
+
+
+def _list_unread(
+    lost: Sequence[tuple[LogPlan, Loss]], groups: Sequence[GroupPlan]
+) -> Iterator[str]:
+    """Name the lost ranges that each group had not committed. It may have read further."""
+    for group in groups:
+        unread = []
+        for log, loss in lost:
+            topic, partition = log.key
+            first = max(loss.first, group.offsets.get(topic, {}).get(partition, 0))
+            if first <= loss.last and topic_matches(group.topic, topic):
+                unread.append(f"{_name_log(log)}, {format_range('offset', first, loss.last)}")
+        if unread:
+            more = f", and {format_quantity(len(unread) - 1, 'more range')}" if unread[1:] else ""
+            yield f"{format_names([group.name])} may never have got {unread[0]}{more}"
 
 
 def _list_held_back(logs: Sequence[LogPlan]) -> Iterator[Missing]:

@@ -90,8 +90,16 @@ def _plan(request: RecoveryRequest, salvage: OpenSalvage, target: Path | None) -
     settings = review_definitions(request, directory, report, rebuild.definitions)
     given = request.expected.policies.keys() if request.expected else set()
     outdated = sorted({*directory.backup_definitions, *settings.outdated_topics} - given)
-    missing = tuple(list_missing_after_rebuild(report, rebuild, settings.guessed_topics, outdated))
-    return _Planned(report, rebuild, settings, missing)
+    # A log without any record left cannot show who wrote it.
+    plain_logs = {
+        key
+        for key, log in rebuild.logs.items()
+        if log.losses and log.records and not directory.commit_history.may_be_transactional(key)
+    }
+    missing = list_missing_after_rebuild(
+        report, rebuild, settings.guessed_topics, outdated, plain_logs
+    )
+    return _Planned(report, rebuild, settings, tuple(missing))
 
 
 def _save_held_back(target: Path, rebuild: Rebuild) -> None:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from typing import Final
 
 from cursus.console import progress
 from cursus.console.display import safe_line
@@ -47,6 +48,8 @@ from inspect_db.salvage.backups.copies import keep_backups_open
 from inspect_db.sources.file_types import is_archive
 lazy from inspect_db.recovery import result, run, summary
 lazy from inspect_db.recovery.request import RecoveryRequest
+
+_MOST_RETURNED: Final = 20
 
 
 def main() -> None:
@@ -256,4 +259,6 @@ def _describe_repair(repair: Repair) -> Repaired:
 
 def _describe_build(report: result.RecoveryReport, plan: Plan | None = None) -> Built:
     losses = list(summary.format_losses(report.missing))
-    return Built(losses, list(summary.format_advice(report)), plan)
+    advice = list(summary.format_advice(report))
+    returned = list(summary.format_returned(report, _MOST_RETURNED))
+    return Built(losses, advice, plan, returned, concerns_applications=bool(report.advice))

@@ -71,6 +71,8 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     rerun_command: str | None = msgspec.field(name="repeat")
     #: Empty exactly if nothing is or may be lost.
     missing: tuple[Missing, ...]
+    #: One line for each range of records that comes from a copy or from the journal.
+    returned: tuple[str, ...] = ()
     #: Sentences for the owners of the applications. The steps of a translation have them too.
     advice: tuple[str, ...] = ()
     notes: tuple[str, ...]

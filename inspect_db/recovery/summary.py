@@ -77,6 +77,28 @@ def format_advice(result: RecoveryReport) -> Iterator[str]:
     yield from map(safe_text, result.advice)
 
 
+def format_returned(result: RecoveryReport, limit: int | None = None) -> Iterator[str]:
+    """Yield the first ``limit`` ranges of records that have come back, with their origins."""
+    if shown := result.returned[:limit]:
+        yield "These records came back:"
+        yield from (f"  {safe_text(text)}" for text in shown)
+        if hidden_count := len(result.returned) - len(shown):
+            yield f"  … and {format_quantity(hidden_count, 'more range')}, which the report lists"
+
+
+def format_repair_report(result: RecoveryReport) -> list[str]:
+    """Return the report of ``cursus repair``, after which ``new_dir`` no longer exists."""
+    return [
+        f"REBUILT: {safe_text(result.source)}.",
+        *_describe_contents(result),
+        *format_losses(result.missing),
+        *format_returned(result),
+        *format_advice(result),
+        *(f"Note: {safe_text(text)}." for text in result.notes),
+        f"Any readable records that were left out are in {safe_text(result.salvage_dir)}.",
+    ]
+
+
 def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     """Yield the access warnings and the headline again, for the end of a long text."""
     yield from _list_access_warnings(result)

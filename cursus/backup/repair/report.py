@@ -149,7 +149,7 @@ def announce_rebuild(request: Request, *, has_losses: bool) -> Iterator[str]:
     """Yield the headline, for a run that has not stopped."""
     headline = "REPAIRED" if request.execute else "CAN BE REPAIRED"
     verb = "is" if request.execute else "would be"
-    loss = "apart from the loss below" if has_losses else "and no loss was found"
+    loss = "apart from the loss below" if has_losses else "and no new loss was found"
     yield f"{headline}: {request.log_dir} {verb} rebuilt. Every offset stays, {loss}."
 
 
@@ -179,7 +179,12 @@ def locate_old_files(folder: RebuildFolder, job: Replacement) -> Iterator[str]:
 
 
 def describe_next_step(
-    request: Request, decision: Decision | None, *, has_losses: bool, lacks_reserve: bool
+    request: Request,
+    decision: Decision | None,
+    *,
+    has_losses: bool,
+    lacks_reserve: bool,
+    concerns_applications: bool,
 ) -> Iterator[str]:
     """Yield the last lines of a repair that is done or possible."""
     if decision and decision.has_bad_blocks:
@@ -194,7 +199,13 @@ def describe_next_step(
             "The disk now has less free space than the broker needs to accept writes. "
             "Free up space, for example by moving the archive to another disk."
         )
-    yield "Start the broker."
+    if concerns_applications:  # those that retry would write within seconds of the start
+        yield (
+            "Stop the applications that this concerns before you start the broker. "
+            "Keep them stopped until their owners have followed the advice above."
+        )
+    else:
+        yield "Start the broker."
 
 
 def _mention_copies(decision: Decision) -> Iterator[str]:

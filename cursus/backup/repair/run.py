@@ -194,10 +194,14 @@ class _Run:
         self, folder: RebuildFolder, built: Built, job: Replacement, decision: Decision | None
     ) -> Outcome:
         self._say(report.announce_rebuild(self._request, has_losses=bool(built.losses)))
-        self._pass_on(built.losses)
+        self._pass_on([*built.losses, *built.returned])
         self._say(report.locate_old_files(folder, job))
         self._pass_on(built.advice)  # last, because a closed topic waits for its owner
-        return self._conclude(decision, has_losses=bool(built.losses))
+        return self._conclude(
+            decision,
+            has_losses=bool(built.losses),
+            concerns_applications=built.concerns_applications,
+        )
 
     def _list_unread(self, plan: Plan | None, times: Mapping[str, int]) -> Iterator[str]:
         if plan is None:
@@ -216,13 +220,19 @@ class _Run:
         self._say(report.ask_for_consent(self._request, decision, intention))
         return Outcome.NEEDS_CONSENT
 
-    def _conclude(self, decision: Decision | None, *, has_losses: bool) -> Outcome:
+    def _conclude(
+        self, decision: Decision | None, *, has_losses: bool, concerns_applications: bool = False
+    ) -> Outcome:
         request = self._request
         space = DiskSpace.measure(self._log_dir)
         lacks_reserve = not space.has_space_for(space.reserve(request.settings))
         self._say(
             report.describe_next_step(
-                request, decision, has_losses=has_losses, lacks_reserve=lacks_reserve
+                request,
+                decision,
+                has_losses=has_losses,
+                lacks_reserve=lacks_reserve,
+                concerns_applications=concerns_applications,
             )
         )
         return Outcome.GOOD

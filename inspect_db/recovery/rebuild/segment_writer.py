@@ -47,8 +47,9 @@ def copy_file(evidence: Evidence, path: str, target: Path, size: int) -> None:
     """Copy the first ``size`` bytes of a file of the old directory, or all that it has."""
     with evidence.open(path) as source, open_private(target) as file:
         size = min(size, source.size)
-        is_real_file = isinstance(source, EvidenceFile)
-        copied = source.copy_start_to(file.fileno(), size) if is_real_file else 0
+        copied = 0
+        if isinstance(source, EvidenceFile):  # the kernel copies a real file faster
+            copied = source.copy_start_to(file.fileno(), size)
         for start in range(copied, size, _BLOCK_BYTES):
             file.write(source.pread(min(_BLOCK_BYTES, size - start), start))
 
@@ -223,7 +224,7 @@ class SegmentWriter:
         data, size = np.frombuffer(buffer, np.uint8), len(buffer) - PADDING_BYTES
         count = int(block["record_count"].sum())
         run = walk(buffer, data, size, record_prefix=self._prefix, frame_bytes=size // count)
-        if (len(run.starts), run.stop) != (count, lengths.sum()):
+        if (len(run.starts), run.stop) != (count, int(lengths.sum())):
             raise self._report_change()
         return RecordFrames(data, np.append(run.starts, run.stop))
 

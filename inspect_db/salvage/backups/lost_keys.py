@@ -94,8 +94,8 @@ def _select_hidden_losses(
     if log.has_unfilled_tail():
         last_loss = log.end
     else:
-        losses = (*(gap for gap in log.gaps if gap.is_loss), *log.given_up)
-        last_loss = max((it.last for it in losses), default=-1)
+        ends = [gap.last for gap in log.gaps if gap.is_loss] + [it.last for it in log.given_up]
+        last_loss = max(ends, default=-1)
     lost_records = {}
     for record_key, offset in absent_keys.items():
         gap = log.gaps[bisect_right(gap_starts, offset) - 1] if log.gaps else None

@@ -81,7 +81,7 @@ def command(
     settings, config_file = meta.get(options.SETTINGS, {}), meta.get(options.CONFIG_FILE)
     if not log_dir:
         if not settings.get("log_dir"):
-            raise click.UsageError("pass LOG_DIR, or a --config that sets log_dir")
+            raise click.UsageError(options.NEEDS_LOG_DIR)
         log_dir = (settings["log_dir"],)
     if len(log_dir) == 1:
         fill_from = options.choose_backups(log_dir[0], fill_from, settings, no_backups=no_backups)

@@ -15,6 +15,7 @@ import pytest
 from support.browse_help import Site
 from support.database_help import rows
 from support.replaced_directories import WHOLE, files, here, made, replace
+from support.rides import translating
 
 from cursus.backup import restore_line
 from cursus.backup.staging import back_up
@@ -130,7 +131,8 @@ def test_only_an_answer_from_the_undone_span_has_the_note_and_its_command_works(
 @pytest.mark.slow
 def test_a_recovery_keeps_the_earlier_restores_and_has_undone_no_record(capsys, monkeypatch):
     assert replace(*WHOLE)[0] == 0
-    assert not run(["recover", "log", "-o", "new"])
+    with translating():
+        assert not run(["recover", "log", "-o", "new"])
     monkeypatch.setattr(restore_line, "read_clock", lambda: datetime(2026, 3, 3, tzinfo=UTC))
     restore("new", "second")
     assert list_archives() == ["archive", "second"]

@@ -60,13 +60,13 @@ def test_a_command_of_another_program_gets_a_pointer_to_it(
 @pytest.mark.parametrize(
     ("program", "guess", "command"),
     [
-        (cursus, "check", "verdict"),
-        (inspect_db, "check", "verdict"),
-        (inspect_db, "repair", "recover"),
+        (cursus, "check", "inspect-db verdict"),
+        (inspect_db, "check", "inspect-db verdict"),
+        (inspect_db, "repair", "cursus repair"),
     ],
 )
 def test_a_guessed_command_gets_a_pointer(program: click.Group, guess: str, command: str) -> None:
-    assert f"`inspect-db {command}`" in CliRunner().invoke(program, [guess]).stderr
+    assert f"`{command}`" in CliRunner().invoke(program, [guess]).stderr
 
 
 def find_command(path: list[str], program: click.Group = cursus) -> click.Command:

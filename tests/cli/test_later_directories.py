@@ -40,8 +40,9 @@ def test_a_repair_names_the_inspector(logs, tmp_path, capsys):
     copy = unpack_log_dir("jan02-minimal", tmp_path / "copy")
     result = CliRunner().invoke(repair, ["--log-dir", str(logs), "--from", str(copy)])
     assert result.exit_code == 1
-    assert "damaged." not in result.output
-    follow_advice(result.output, capsys)
+    assert "A start erases records here" in result.output
+    _, *words = shlex.split(result.output.rpartition("run `")[2].partition("`")[0])
+    assert run_inspector(capsys, *words)[0] == 4
 
 
 def test_the_broker_names_the_inspector(logs, caplog, capsys):

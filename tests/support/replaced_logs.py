@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
+from support.rides import translating
 from support.timed_stores import TimedStore
 
 
@@ -81,5 +82,6 @@ def write_expiring(folder):
 def recover(log_dir):
     """Return a recovered directory, in which the records have offsets from 0."""
     recovered = log_dir.with_name("recovered")
-    assert run(["recover", str(log_dir), "-o", str(recovered), "--allow-missing"]) == 0
+    with translating():
+        assert run(["recover", str(log_dir), "-o", str(recovered), "--allow-missing"]) == 0
     return recovered

@@ -84,8 +84,8 @@ def test_one_alert_names_the_topic_and_the_command(tmp_path: Path, topic: str, p
         "exp_labels": {"severity": "critical"} | ({"topic": topic} if topic else {}),
         "exp_annotations": {
             "summary": f"The broker runs, but data may be missing in {place}.",
-            "description": "Save the warnings in the log of the broker. Stop the applications and "
-            "the broker. Then run `inspect-db verdict LOG_DIR --config FILE`, and follow its "
+            "description": "Save the warnings in the log of the broker. Then run "
+            "`inspect-db verdict --config FILE`, and follow its "
             "steps. A restart can end this alert, but brings no data back.",
         },
     }

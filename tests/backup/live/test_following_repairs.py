@@ -8,6 +8,7 @@ from backup.series.nights import spare_processes
 from cursus.backup.live.rules import RefusedError
 from cursus.backup.live.update import LiveCopy
 from cursus.backup.staging import back_up
+from cursus.client.sync import Client, EventStore
 
 pytestmark = pytest.mark.slow
 
@@ -47,21 +48,19 @@ def test_the_copy_refuses_until_its_records_are_put_back(shop, monkeypatch):
     assert (shop.restore(), list_kept(shop)) == (shop.sent["orders"], [])
 
 
-@pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_the_copy_keeps_its_earlier_state_if_nothing_can_put_it_back(shop, monkeypatch, is_rebuilt):
+def test_the_copy_keeps_its_earlier_state_if_nothing_can_put_it_back(shop, monkeypatch):
     spare_processes(monkeypatch)
-    first = shop.list_logs("orders")[0]
+    first = shop.list_logs("carts")[0]
     records = first.read_bytes()
-    shop.stop()
-    first.unlink()
-    if is_rebuilt:
-        shop.run("rm -r logs/prices")
+    overwrite(first, 8, bytes(30))
     stop_and_repair(shop, "--no-backups --accept-loss")
+    with Client(shop.broker.address) as client:  # a new event takes the lost version
+        EventStore(client, "carts").append("ann", "coffee", version=1)
     for _ in range(3):
         shop.copy.update()
     assert list_kept(shop) == [shop.copy.kept]
-    assert (shop.copy.kept / "orders" / first.name).read_bytes() == records
-    assert shop.restore() == shop.sent["orders"][4:]
+    assert (shop.copy.kept / "carts" / first.name).read_bytes() == records
+    assert shop.restore() == shop.sent["orders"]
 
 
 def test_a_copy_of_a_changed_record_follows_its_repair(shop, monkeypatch):

@@ -108,12 +108,11 @@ def test_a_new_copy_does_not_turn_a_loss_into_a_deletion(nights, broker):
     assert nights.run() == "good", "the new copy has seen this deletion"
 
 
-@pytest.mark.parametrize("remedy", ["--from backups --archive old", "--accept-loss"])
-def test_a_repair_ends_the_alarm_before_the_next_update(nights, shop, broker, remedy):
+def test_a_repair_ends_the_alarm_before_the_next_update(nights, shop, broker):
     shop.remove("rides", 0, ".log")
     refuse(nights)
     broker.kill(signal.SIGTERM)
-    run_printed(f"cursus repair --log-dir data {remedy} --execute")
+    run_printed("cursus repair --log-dir data --from backups --execute")
     assert (nights.folder / "live/refusal.json").exists()
     assert (judge(nights), nights.run()) == (0, "good"), nights.output
 

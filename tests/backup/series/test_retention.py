@@ -80,10 +80,13 @@ def test_a_gap_stays_accepted_when_retention_passes_it(nights, shop, index, file
     assert nights.run() == "suspect"
 
 
-def test_a_loss_that_the_operator_has_accepted_is_no_alarm(nights, shop):
+def test_a_lost_start_that_only_the_series_has_fails_the_run_until_it_is_put_back(nights, shop):
     nights.run()
     shop.remove("rides", 0)
     run_printed(f"cursus repair --log-dir {shop.log_dir} --accept-loss --execute")
+    assert nights.run() == "unchecked"
+    assert "has records that the log directory lacks" in nights.output
+    run_printed(f"cursus repair --log-dir {shop.log_dir} --from {nights.folder} --execute")
     assert nights.run() == "good", nights.output
 
 

@@ -81,7 +81,7 @@ def _mutant_case(
 
 MUTANTS: Final = (
     _mutant_case(
-        "stages before the disk", transactions, "_respond_when_durable", _at_once, 46, "there"
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 55, "there"
     ),
     _mutant_case(
         "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 5, "fenced"

@@ -81,10 +81,10 @@ def _any_group(self: Groups, group: str) -> Any:
 
 
 async def _repeat_last_record(
-    services: Any, partition: Partition, offset: int, *rest: Any, **options: Any
+    services: Any, arguments: Any, partition: Partition, offset: int, *rest: Any
 ) -> Any:
     """Read from the record before the next one."""
-    return await _fetch_page(services, partition, max(offset - 1, 0), *rest, **options)
+    return await _fetch_page(services, arguments, partition, max(offset - 1, 0), *rest)
 
 
 def _not_written(
@@ -135,10 +135,10 @@ def _first_of_topic(services: Any, session: Any, wanted: Any, **more: Any) -> li
 
 
 async def _skip_one_record(
-    services: Any, partition: Partition, offset: int, *rest: Any, **options: Any
+    services: Any, arguments: Any, partition: Partition, offset: int, *rest: Any
 ) -> Any:
     """Skip the next record."""
-    return await _fetch_page(services, partition, offset + 1, *rest, **options)
+    return await _fetch_page(services, arguments, partition, offset + 1, *rest)
 
 
 def _nothing(_self: Any) -> None:

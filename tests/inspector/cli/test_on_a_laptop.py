@@ -78,7 +78,7 @@ def test_the_advice_for_an_extra_names_the_installer(run, tmp_path, monkeypatch,
 
 @pytest.mark.parametrize(
     ("command", "hints"),
-    [("build", ["LOG_DIR --output DATABASE"]), ("verdict", ["LOG_DIR"]), ("queries", [])],
+    [("build", ["LOG_DIR --output DATABASE"]), ("verdict", ["[LOG_DIR]"]), ("queries", [])],
 )
 def test_the_option_of_the_other_programs_gets_a_hint(run, command, hints):
     code, text = run(command, "--log-dir", "logs")

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import pytest
 from support.broker_process import BrokerProcess
 from support.database_help import rows
-from support.rides import copy, zero
+from support.rides import copy, translating, zero
 from support.upkeep_help import HOUR, ManualMachine, store
 from support.warm_commands import warm_commands
 
@@ -309,7 +309,10 @@ class Month:
         self.stop()
         self.before_recovery, began = set(self.ledgers), format_second(time.time_ns())
         zero(max(self.log_dir.glob("rides/partition_0_*.log")), 1, 1)
-        printed = self.run(f"inspect-db recover data -o new --fill-from {self.list_backups()[-1]}")
+        words = ["recover", str(self.log_dir), "-o", str(self.root / "new"), "--no-commit-offsets"]
+        with translating():  # only new offsets begin a new history
+            assert not run([*words, "--fill-from", str(self.list_backups()[-1])])
+        printed = (self.root / "new-report.txt").read_text()
         self.run(re.search("cursus replace .*", printed)[0])
         with BrokerProcess(self.log_dir) as broker:
             reset = re.search("cursus offset reset --from (.*) --execute", printed)

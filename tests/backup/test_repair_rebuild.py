@@ -120,6 +120,7 @@ def test_a_manifest_in_no_copy_is_left_to_a_recovery():
 def test_an_empty_directory_never_gets_a_backup_or_a_lock_file():
     os.mkdir("empty")
     assert_refused("cursus replace", "--log-dir empty --from fresh --execute --accept-loss")
+    assert_refused("mount its volume", "--log-dir empty --execute")
     assert os.listdir("empty") == []
 
 

@@ -40,6 +40,15 @@ def describe_healthy(request: Request, decision: Decision) -> Iterator[str]:
     yield from _mention_copies(decision)
 
 
+def describe_empty(request: Request) -> Iterator[str]:
+    """Yield the result for a directory without data, which an unmounted volume looks like too."""
+    yield f"NOT REPAIRED: {request.log_dir} has no topics, so nothing shows that it is intact."
+    yield (
+        "Start the broker only if it is new. Otherwise check the path, mount its volume, or pass "
+        "a backup with --from."
+    )
+
+
 def describe_refusal(request: Request, decision: Decision) -> Iterator[str]:
     """Yield the headline for a directory that this command cannot cure."""
     if decision.remedy == "recover":

@@ -86,6 +86,9 @@ class _Run:
         )
         self._pass_on(decision.notes)
         match decision.remedy:
+            case "none" if decision.plan.holds_nothing:
+                self._say(report.describe_empty(request))
+                return Outcome.IMPOSSIBLE
             case "none":
                 if is_locked:  # an earlier run may have been killed just before its last sync
                     topics = {topic for topic, _ in decision.plan.partitions}

@@ -14,7 +14,7 @@ Source: docs/spec/segments.md, section 4.3; docs/spec/journal.md, section 3.1.
 """
 
 import struct
-from typing import Final
+from typing import Final, Literal
 
 from cursus.catalogue.findings import FormatError
 from cursus.formats.record import Record
@@ -50,17 +50,41 @@ def commit_marker(transactional_id: str, epoch: int, topic: str, partition: int)
 
     The offset of the marker is 0. Raises the same errors as :func:`encode_control_fields`.
     """
-    key, value = encode_control_fields("commit", epoch)
+    return create_marker(
+        "commit",
+        transactional_id.encode("utf-8", "surrogateescape"),
+        epoch,
+        topic,
+        partition,
+        producer_id=marker_producer_id(transactional_id).encode("utf-8", "surrogateescape"),
+        sequence=1,
+    )
+
+
+def create_marker(
+    marker: Literal["commit", "abort"],
+    transactional_id: bytes,
+    epoch: int,
+    topic: str,
+    partition: int,
+    *,
+    producer_id: bytes,
+    sequence: int = 0,
+    offset: int = 0,
+) -> Record:
+    """Create a marker of either kind. Raises the same errors as :func:`encode_control_fields`."""
+    key, value = encode_control_fields(marker, epoch)
     return Record(
         topic=topic.encode("utf-8", "surrogateescape"),
         partition=partition,
-        producer_id=marker_producer_id(transactional_id).encode("utf-8", "surrogateescape"),
-        sequence=1,
+        offset=offset,
+        producer_id=producer_id,
+        sequence=sequence,
         epoch=epoch,
         payload=PAYLOAD,
-        transactional_id=transactional_id.encode("utf-8", "surrogateescape"),
-        transaction_state=b"committed",
-        transaction_marker=b"commit",
+        transactional_id=transactional_id,
+        transaction_state=b"committed" if marker == "commit" else b"aborted",
+        transaction_marker=marker.encode(),
         control_type=b"transaction",
         control_version=2,
         control_coordinator_epoch=epoch,

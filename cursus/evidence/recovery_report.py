@@ -1,4 +1,4 @@
-"""Read the JSON report that ``inspect-db recover`` writes next to a recovered directory.
+"""Find what ``inspect-db recover`` writes next to a recovered directory, and read its JSON report.
 
 ``cursus replace`` needs two things from it. The first is a digest of the source directory at the
 time of the recovery. It prevents the result of an old trial run from replacing records that the
@@ -44,6 +44,16 @@ def report_path(new_dir: str) -> str:
 def text_report_path(new_dir: str) -> str:
     """Return the path of the same report as text for people."""
     return f"{new_dir}-report.txt"
+
+
+def salvage_path(new_dir: str) -> str:
+    """Return the path of the salvage, which has the records that ``new_dir`` lacks."""
+    return f"{new_dir}-salvage"
+
+
+def staging_path(new_dir: str) -> str:
+    """Return the path at which the inspector works until ``new_dir`` is whole."""
+    return f"{new_dir}-unfinished"
 
 
 def digest_directory_state(evidence: Evidence) -> str:

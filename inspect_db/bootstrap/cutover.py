@@ -88,7 +88,7 @@ class RecoveryPaths:
     @property
     def salvage(self) -> str:
         """The directory of salvaged records, including those that were not restored."""
-        return f"{self.new_dir}-salvage"
+        return recovery_report.salvage_path(self.new_dir)
 
     @property
     def positions(self) -> str:
@@ -113,7 +113,7 @@ class RecoveryPaths:
     @property
     def staging_dir(self) -> str:
         """The staging directory, in which everything is built."""
-        return f"{self.new_dir}-unfinished"
+        return recovery_report.staging_path(self.new_dir)
 
     @property
     def archive(self) -> str:

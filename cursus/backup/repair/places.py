@@ -70,12 +70,12 @@ class RebuildFolder:
     @property
     def salvage(self) -> str:
         """Where the build saves the records that it leaves out."""
-        return f"{self.new_dir}-salvage"
+        return recovery_report.salvage_path(self.new_dir)
 
     @property
     def staging_dir(self) -> str:
         """Where the inspector works until the build is whole."""
-        return f"{self.new_dir}-unfinished"
+        return recovery_report.staging_path(self.new_dir)
 
     def clear(self, disk: Durable) -> None:
         """Empty the folder. Only for one that no installation has used; see ``is_abandoned``."""

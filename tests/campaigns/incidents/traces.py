@@ -155,8 +155,10 @@ class Traces:
         return newest[0] < newest[1]
 
     def disagree(self):
+        """A folder that is gone has no age, and its loss explains all that others say of it."""
         behind = self.offsets_behind_journal() or self.journal_behind_logs()
-        return behind or any(map(self.shows_loss, TOPICS))
+        present = {name.partition("/")[0] for name in self.files}.intersection(TOPICS)
+        return behind or any(map(self.shows_loss, present))
 
     def misses_segment(self, log):
         """Only the start record shows the loss of a first segment with its index."""

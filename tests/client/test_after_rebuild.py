@@ -56,7 +56,7 @@ def test_clients_go_on_and_no_lag_shows(tmp_path, caplog):
         assert "may be older: 8 in t partition 0" in caplog.text
 
         assert producer.send("t", b"new").offset == FAR
-        assert "has lost 2 records that it had acknowledged" in caplog.text
+        assert "lacks the last 2 records, and perhaps earlier ones" in caplog.text
         for consumer in consumers:
             assert consumer.get(timeout=60).value == b"new"
             consumer.close()

@@ -139,5 +139,6 @@ def test_a_producer_warns_only_if_the_broker_knows_it_and_has_lost_its_records(s
         assert "has lost" not in caplog.text
         for _ in range(2):
             known.send("first", "newer")
-    assert caplog.text.count("first partition 0: the broker has lost 2 records that it had") == 1
+    assert caplog.text.count("first partition 0: the broker has lost records that it had") == 1
+    assert "It lacks the last 2 records" in caplog.text
     assert site.read("first") == ["kept", "new", "newer", "newer"]

@@ -462,10 +462,12 @@ class PartitionSender:
         """Warn and return true if the broker expects a sequence number that it had acknowledged."""
         expected = parse_expected_sequence(refusal.message)
         if expected is not None and expected < self._next_sequence:
+            # The numbers do not show a loss before the last record that the broker still has.
             log.warning(
-                "%s partition %d: the broker has lost %s that it had acknowledged to this "
-                "producer, for example because of a repair or a restore. The producer does not "
-                "send lost records again, so your application must",
+                "%s partition %d: the broker has lost records that it had acknowledged to this "
+                "producer, for example because of a repair or a restore. It lacks the last %s, "
+                "and perhaps earlier ones. The producer does not send lost records again, so your "
+                "application must",
                 self._name,
                 self.partition,
                 format_quantity(self._next_sequence - expected, "record"),

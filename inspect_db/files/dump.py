@@ -338,7 +338,7 @@ def _build_segment_ref(path: Path, name: layout.ParsedName, size: int) -> Segmen
     next_base = None if deleted or name.base is None else _find_next_base(path, name)
     marker = path.with_name(layout.compaction_marker(path.name, size))
     # A renamed segment may come from a compacted log, which has gaps.
-    gaps_allowed = name.base is None or (next_base is not None and marker.is_file())
+    gaps_allowed = name.base is None or (not deleted and marker.is_file())
     return SegmentRef(
         path=path.name,
         topic=topic,

@@ -22,7 +22,13 @@ SEARCH: Final = PlannedStep(
     'follow "Look in lost+found" in docs/runbook.md.',
 )
 _MISSING_SEGMENT_CODES: Final = frozenset(
-    {"compacted_log_missing", "index_without_log", "log_head_missing", "segment_offsets_gap"}
+    {
+        "compacted_log_missing",
+        "index_without_log",
+        "log_head_missing",
+        "newest_segment_missing",
+        "segment_offsets_gap",
+    }
 )
 #: The only signs that the last segments are gone together with their indexes.
 _LOST_END_CODES: Final = frozenset({"hwm_checkpoint_ahead_of_log", "hwm_checkpoint_missing"})

@@ -88,6 +88,6 @@ def test_the_marker_outlasts_a_compaction_and_the_loss_outlasts_retention(logs):
 def test_no_marker_stays_at_offsets_that_new_records_will_get(logs):
     for base in (10, 20):
         locate_log(logs, base).unlink()
-    assert list_signs(logs) == ["compacted_log_missing"]
+    assert list_signs(logs) == ["compacted_log_missing", "newest_segment_missing"]
     restart(logs)
-    assert list_signs(logs) == []
+    assert list_signs(logs) == ["newest_segment_missing"]

@@ -101,7 +101,7 @@ class LogState:
             log.partition,
             bases=tuple(scan.segment.base for scan in log.segments),
             compacted_bases=frozenset(
-                scan.segment.base for scan in log.segments if scan.segment.gaps_allowed
+                scan.segment.base for scan in log.segments[:-1] if scan.segment.gaps_allowed
             ),
             next_offset=log.next_offset,
             changed_offsets=log.changed_offsets,

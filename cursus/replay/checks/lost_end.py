@@ -14,6 +14,7 @@ second file must confirm that the log was once longer. None of these proves a lo
     the index of a later segment   a power cut while the broker begins a segment
     a committed offset             a client, which can commit any offset
     the producer checkpoint        damage
+    a marker of the last segment   a stray file
 
 The checkpoint lags after a kill. So the log continues at the highest offset that any of these files
 shows, and no group is ahead of it.
@@ -110,7 +111,7 @@ def find_end_before_loss(
     # The segment that followed the last remaining one began exactly at its end.
     lowest_base = max(end, log.segments[-1].segment.base + 1)
     later_ends += [base for base in files.listing.indexes if lowest_base <= base <= limit]
-    if not (later_ends or log.torn_tail or producers.is_ahead_of_log):
+    if not (later_ends or log.torn_tail or producers.is_ahead_of_log or log.lacks_newest_segment):
         return None
     return max([hwm.stored, *later_ends])
 

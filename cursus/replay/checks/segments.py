@@ -122,6 +122,11 @@ class CheckedLog:
         return any(map(self.is_compacted, self.segments))
 
     @property
+    def lacks_newest_segment(self) -> bool:
+        """Does a compaction marker show that another segment has followed the last one?"""
+        return any(item.code == "newest_segment_missing" for item in self.findings)
+
+    @property
     def has_full_history(self) -> bool:
         """Is the log complete, with no records removed by retention or compaction?"""
         return self.log_start == 0 and not self.was_compacted
@@ -151,6 +156,7 @@ def check_partition(
     findings = _explain_swapped_names(
         [_explain_wrong_name(item, scans) for item in findings], scans
     )
+    findings.extend(_report_lost_successor(scans, step))
     findings.extend(_report_indexes_without_log(surveyed, step))
     deleted = [item.scan for item in reports[len(live_reports) :]]
     # Older releases of upstream Cursus wrote records out of order, and need another comparison.
@@ -162,6 +168,25 @@ def check_partition(
     for scan in deleted:
         findings.extend(scan.findings)
     return replace(_combine_scans(surveyed, scans, deleted, findings), lost_offsets=lost)
+
+
+def _report_lost_successor(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
+    """Report a last segment that was compacted, which happens only to closed segments."""
+    if not (scans and (last := scans[-1]).segment.gaps_allowed):
+        return
+    # No broker starts on an active segment with gaps. Without any, it is a lost end like others.
+    # Compaction leaves no torn tail, so the marker of such a log is a stray one.
+    has_gaps = last.record_count < last.expected_next - last.segment.base
+    if has_gaps or last.end == "clean":
+        yield finding(
+            "newest_segment_missing",
+            last.segment.path,
+            message="the newest segment is missing: this one was compacted, so it was not the last",
+            effect="refuses" if has_gaps else "data_missing",
+            step=step,
+            topic=last.segment.topic,
+            partition=last.segment.partition,
+        )
 
 
 def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iterable[Finding]:

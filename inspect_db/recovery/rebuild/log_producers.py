@@ -15,6 +15,7 @@ from inspect_db.recovery.rebuild.log_records import ChosenRecords
 from inspect_db.salvage.reading import blocks
 from inspect_db.salvage.reading.extents import Extents, covers_offsets
 from inspect_db.salvage.reading.log import Log
+from inspect_db.salvage.reading.log_end import has_lost_end
 
 #: An epoch and a sequence.
 _Last = tuple[int, ...]
@@ -48,11 +49,14 @@ def list_producers(log: Log, chosen: ChosenRecords) -> dict[str, ProducerEntry] 
             unconfirmed.remove(name)
             if not unconfirmed:
                 break
+    # Compaction keeps the last record of each known producer, but a loss does not.
+    has_loss = has_lost_end(log) or any(gap.is_loss for gap in log.gaps)
+    may_be_compacted = old.log.was_compacted and not has_loss
     entries = {}
     for name, entry in stored.items():
         has_expired = chosen.floor > 0 and name not in surviving and name not in from_log
         is_dropped = name.encode("utf-8", "surrogateescape") in chosen.dropped_producers
-        if (has_expired or old.log.was_compacted) and not is_dropped:
+        if (has_expired or may_be_compacted) and not is_dropped:
             entries[name] = entry
         elif name in surviving:
             entries[name] = ProducerEntry(*min(surviving[name], (entry.epoch, entry.sequence)))

@@ -9,6 +9,7 @@ The reason tells the user whether records were lost. It depends on where the off
     in unreadable bytes              damaged, or later_release for a newer record format
     in a changed record              damaged, as a gap of its own
     in a long range of loss records  given_up
+    after the last segment's records missing
     elsewhere in a segment           compacted if the segment is, or else missing
 
 Source: docs/spec/segments.md, sections 12 and 13.
@@ -61,6 +62,7 @@ class GapClassifier:
         self._holes_by_base = {
             base: sorted(item.list_holes()) for base, item in self._live_segments.items()
         }
+        self._active_end = max((_find_end(it) for it in segments if it.ref.active), default=0)
         compacted_bases = {marker.base or 0 for marker in files.list_markers_of_lost_logs()}
         log_bases = {it.base for it in files.logs + files.deleted}
         #: The base offsets of segments whose log is gone, although other files of them remain.
@@ -127,8 +129,17 @@ class GapClassifier:
         next_index = bisect_right(holes, offset, key=lambda hole: hole.start_offset)
         if next_index and offset < holes[next_index - 1].stop_offset:
             return "later_release" if holes[next_index - 1].is_later_format else "damaged"
+        # Nothing shows where a compacted segment has ended, if the ones after it are lost.
+        if segment.ref.active and offset >= self._active_end:
+            return "missing"
         # ``gaps_allowed`` marks a compacted segment.
         return "compacted" if segment.ref.gaps_allowed else "missing"
+
+
+def _find_end(segment: Segment) -> int:
+    """Return the offset after the segment's last trusted record, or else its base offset."""
+    trusted = segment.extents[~segment.extents["doubtful"]]
+    return int(get_last_offsets(trusted).max()) + 1 if len(trusted) else segment.ref.base
 
 
 def mark_given_up(gaps: Iterable[Gap], given_up: Sequence[Loss]) -> Iterator[Gap]:

@@ -81,8 +81,10 @@ def find_own_end(log: Log) -> int:
 
 
 def has_lost_end(log: Log) -> bool:
-    """Did the log have records after the last byte of its active segment?"""
+    """Did the log go on after the last byte of its active segment?"""
     partition = log.plan.partitions.get(log.key)
+    if partition and partition.log.lacks_newest_segment:
+        return True
     active = partition.log.active if partition else None
     if active and active.end == "damaged" and (tail := log.find_damaged_tail()):
         # Overwritten bytes still show the size of the file, unless more than these is missing.

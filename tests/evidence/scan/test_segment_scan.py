@@ -655,12 +655,13 @@ def test_markers_allow_gaps_only_for_their_own_size(tmp_path: Path) -> None:
     assert "segment_first_offset_mismatch" in codes(found)
 
 
-def test_a_marker_of_the_active_segment_has_no_effect(tmp_path: Path) -> None:
+def test_a_marker_of_the_active_segment_does_not_let_a_broker_start(tmp_path: Path) -> None:
     data = b"".join(frames([0, 2]))
     directory = write(tmp_path, {0: data})
     marker = directory / f"partition_0_segment_{0:020d}.log.compacted-{len(data)}"
     marker.write_bytes(compaction_marker.encode())
-    assert codes(judge(tmp_path).findings) == ["record_offset_not_contiguous"]
+    [found] = judge(tmp_path).findings
+    assert (found.code, found.effect) == ("newest_segment_missing", "refuses")
 
 
 def test_an_index_is_compared_with_the_records_it_points_to(tmp_path: Path) -> None:

@@ -156,9 +156,16 @@ class Traces:
 
     def disagree(self):
         """A folder that is gone has no age, and its loss explains all that others say of it."""
-        behind = self.offsets_behind_journal() or self.journal_behind_logs()
+        has_old_offsets = self.offsets_behind_journal() and not self._has_zeroed_commits()
+        behind = has_old_offsets or self.journal_behind_logs()
         present = {name.partition("/")[0] for name in self.files}.intersection(TOPICS)
         return behind or any(map(self.shows_loss, present))
+
+    def _has_zeroed_commits(self):
+        """Zeros after the last commit of a log can have been the commits that the journal has."""
+        logs = (it for name, it in self.files.items() if re.fullmatch(rf"{OFFSETS}/.*\.log", name))
+        tails = (data[max((end for _, end in frames(data)), default=0) :] for data in logs)
+        return any(tail and not any(tail) for tail in tails)
 
     def misses_segment(self, log):
         """Only the start record shows the loss of a first segment with its index."""

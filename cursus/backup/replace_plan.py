@@ -53,6 +53,11 @@ _MAX_TOPIC_LINES: Final = 5
 #: The bits of a mode that let other accounts write.
 _WRITABLE_BY_OTHERS: Final = 0o022
 _SAVE_ARCHIVE: Final = "Copy the archive to a persistent disk now."
+#: The last line after a rebuild. Applications that retry would write within seconds of the start.
+STOP_APPLICATIONS: Final = (
+    "Stop the applications that this concerns before you start the broker. "
+    "Keep them stopped until their owners have followed the advice above."
+)
 
 
 class _ReportStep(msgspec.Struct, frozen=True):
@@ -74,6 +79,7 @@ class _Recovery(msgspec.Struct, frozen=True):
     steps: tuple[_ReportStep, ...] = ()
     committed_groups: tuple[str, ...] = ()
     uncommitted_groups: tuple[str, ...] = ()
+    advice: tuple[str, ...] = ()
 
     @property
     def needs_offsets(self) -> bool:
@@ -216,6 +222,8 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
     # With committed offsets, the applications may still have to prepare before they continue.
     has_offsets = bool(recovery.committed_groups) and not recovery.keeps_offsets
     has_further_steps = recovery.needs_offsets or has_offsets
+    # The steps of a translation keep the applications stopped, and repeat its advice.
+    advice = recovery.advice if recovery.keeps_offsets and not replacement.archive_only else ()
     if has_further_steps:
         installed = "already installed" if repeated else "installed"
         yield f"The recovered directory is {installed} in {paths.log_dir}."
@@ -224,14 +232,16 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
         yield f"Nothing is left to do: {paths.log_dir} already {state}."
     elif replacement.archive_only:
         yield f"Done. The archive is complete, and {paths.log_dir} is unchanged."
-    elif corrections or replacement.new_attributes.inaccessible:
+    elif corrections or advice or replacement.new_attributes.inaccessible:
         yield "Done. The old files are in the archive."
     else:
         yield "Done. Start the broker."
     yield from corrections
     if paths.source is not None and find_side(paths.source):
         yield NEW_COPY_ADVICE
-    if recovery.needs_offsets:
+    if advice:
+        yield from (*advice, STOP_APPLICATIONS)
+    elif recovery.needs_offsets:
         yield "Start the broker, and restore the consumer offsets before you start any consumer."
     elif has_offsets:
         yield "Start the broker. It has the consumer offsets that the recovery has committed."

@@ -36,6 +36,9 @@ START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus
 #: The systemd unit may still name the older program.
 _START_CURRENT: Final = replace(START, action="Start the current broker, not the older one.")
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
+_START_AFTER_ADVICE: Final = replace(
+    START_APPLICATIONS, action="Start the applications once their owners have followed the advice."
+)
 _BUILT: Final = PlannedStep("build", "The recovered directory is already built.")
 NEW_SERIES_ADVICE: Final = "If you make nightly backups, run the next one with `--new-series`."
 _NEW_BACKUP: Final = PlannedStep(
@@ -283,9 +286,14 @@ def list_steps(
     return [STOP, *build, _plan_install(log_dir, paths, config, later_release=later_release), *rest]
 
 
-def list_rebuild_steps(log_dir: str, paths: RecoveryPaths, config: str | None) -> list[PlannedStep]:
+def list_rebuild_steps(
+    log_dir: str, paths: RecoveryPaths, config: str | None, *, concerns_applications: bool
+) -> list[PlannedStep]:
     """The steps that install a rebuilt directory. Groups, backups and live copies just go on."""
-    return [replace(STOP, action="Stop the broker."), _plan_install(log_dir, paths, config), START]
+    install = _plan_install(log_dir, paths, config)
+    if concerns_applications:
+        return [STOP, install, START, _START_AFTER_ADVICE]
+    return [replace(STOP, action="Stop the broker."), install, START]
 
 
 def _plan_install(

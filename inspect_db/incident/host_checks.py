@@ -173,8 +173,9 @@ def _offer_unfinished_replace(
     with suppress(UnreadableError):
         record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
         if record is not None and record.role == "log_dir":
+            name = "repair" if record.is_repair else "replace"
             text = (
-                "Rerun the interrupted `cursus replace`. Do so only if no broker has run here "
+                f"Rerun the interrupted `cursus {name}`. Do so only if no broker has run here "
                 "since. No file is half moved. Then continue with the steps that came after that "
                 "command, instead of any recovery steps below:"
             )

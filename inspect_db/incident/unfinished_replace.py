@@ -26,6 +26,7 @@ _READ_ANY_REPORT: Final = (
     "If `inspect-db recover` built the new directory, follow the steps after the start in "
     "NEW_DIR-report.txt, which may restore consumer offsets."
 )
+_FOLLOW_REPAIR: Final = "First follow any advice for them at the end of the repair's output."
 
 
 class _Report(msgspec.Struct):
@@ -46,13 +47,14 @@ def build_steps(context: CommandContext, guard: Finding) -> Iterator[PlannedStep
             yield from (START, START_APPLICATIONS.with_notes("before", _READ_ANY_REPORT))
         return
     yield STOP
-    if guard.detail.get("is_repair"):
-        yield from (PlannedStep("install", "Finish the repair.", str(command)), START)
-        yield START_APPLICATIONS
-        return
     source = None if source is None else str(source)
-    record = ReplaceRecord("log_dir", context.log_dir, str(guard.detail["archive"]), source)
+    archive, is_repair = str(guard.detail["archive"]), bool(guard.detail.get("is_repair"))
+    record = ReplaceRecord("log_dir", context.log_dir, archive, source, is_repair)
     command = record.format_command(context.log_dir, context.config)
+    if is_repair:
+        yield from (PlannedStep("install", "Finish the repair.", command), START)
+        yield START_APPLICATIONS.with_notes("before", _FOLLOW_REPAIR)
+        return
     yield from (PlannedStep("install", "Finish the replacement.", command), START)
     yield from _continue_recovery(cutover.RecoveryPaths(source)) if source else [START_APPLICATIONS]
 

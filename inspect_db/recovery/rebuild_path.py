@@ -68,13 +68,16 @@ def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirect
         finalise.seal(staging.log_dir, with_checksums=not request.is_installed_at_once)
         startup_plan = finalise.verify(staging.log_dir)
         rebuild.verify(startup_plan)
+    advice = list(_advise(request, salvage, report, rebuild))
     return Build(
         salvage_report=report,
         startup_plan=startup_plan,
         settings=settings,
         missing=missing,
-        advice=list(_advise(request, salvage, report, rebuild)),
-        list_steps=lambda old: cutover.list_rebuild_steps(old, request.paths, request.config),
+        advice=advice,
+        list_steps=lambda old: cutover.list_rebuild_steps(
+            old, request.paths, request.config, concerns_applications=bool(advice)
+        ),
     )
 
 

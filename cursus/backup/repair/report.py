@@ -208,13 +208,7 @@ def describe_next_step(
             "The disk now has less free space than the broker needs to accept writes. "
             "Free up space, for example by moving the archive to another disk."
         )
-    if concerns_applications:  # those that retry would write within seconds of the start
-        yield (
-            "Stop the applications that this concerns before you start the broker. "
-            "Keep them stopped until their owners have followed the advice above."
-        )
-    else:
-        yield "Start the broker."
+    yield replace_plan.STOP_APPLICATIONS if concerns_applications else "Start the broker."
 
 
 def _mention_copies(decision: Decision) -> Iterator[str]:

@@ -24,8 +24,8 @@ CODE: Final = "replace_interrupted"
 def find_interrupted_replace(evidence: Evidence) -> Finding | None:
     """Return a finding if the directory has a guard. Any of its files may then be missing.
 
-    The details are ``role`` (``log_dir`` or ``archive``), ``log_dir``, ``source``, ``archive`` and
-    ``command``, which is quoted for a shell. The last four can be ``None``.
+    The details are ``role`` (``log_dir`` or ``archive``), ``is_repair``, ``log_dir``, ``source``,
+    ``archive`` and ``command``, which is quoted for a shell. The last four can be ``None``.
     """
     segment = evidence.get(layout.topic_file(layout.GUARD, layout.GUARD_SEGMENT))
     # A topic of this name would have an index.
@@ -38,7 +38,8 @@ def find_interrupted_replace(evidence: Evidence) -> Finding | None:
         record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
     in_archive = record is not None and record.role != "log_dir"
     command = None if record is None or in_archive else record.format_command(evidence.log_dir)
-    name = "repair" if record is not None and record.is_repair else "replace"
+    is_repair = record is not None and record.is_repair
+    name = "repair" if is_repair else "replace"
     text = f"`cursus {name}` has not finished, so this directory may hold only a part of the data"
     if record is not None and in_archive:
         text = f"this archive of {record.log_dir} is unfinished, so files may be missing"
@@ -47,6 +48,7 @@ def find_interrupted_replace(evidence: Evidence) -> Finding | None:
         layout.GUARD,
         message=text,
         role="archive" if in_archive else "log_dir",
+        is_repair=is_repair,
         log_dir=record and record.log_dir,
         source=record and record.source,
         archive=record and record.archive,

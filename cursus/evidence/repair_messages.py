@@ -57,6 +57,8 @@ class Decision(NamedTuple):
     is_behind_copy: bool
     #: The verdict's optional steps that save data which only a copy has.
     offers: Sequence[str]
+    #: The lines about the records that a repair in place leaves in the copies.
+    stays_out: Sequence[str]
     repaired: Repaired | None
 
 
@@ -68,6 +70,8 @@ class Built(NamedTuple):
     plan: Plan | None = None
     #: The lines that say which records have come back, and from where.
     returned: Sequence[str] = ()
+    #: The lines that say which records of the copies have not, and how to save them.
+    stays_out: Sequence[str] = ()
     #: Some of the advice is for applications, which must not go on before it is followed.
     concerns_applications: bool = False
 
@@ -78,8 +82,8 @@ class Inspector(Protocol):
     def decide(self, question: Question) -> Decision:
         """Run the startup check, which the next two calls reuse."""
 
-    def preview(self, new_dir: str) -> Sequence[str]:
-        """List what :meth:`build` would lose. This writes nothing."""
+    def preview(self, new_dir: str) -> Built:
+        """Return the ``losses`` and ``stays_out`` of :meth:`build`. This writes nothing."""
 
     def build(self, new_dir: str) -> Built:
         """Build the directory, with its report and salvage beside it."""

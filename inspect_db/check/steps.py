@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
-from cursus.console.display import safe_text
+from cursus.console.display import safe_line, safe_text
 from cursus.console.terminal import Command
 from inspect_db.check.assessment import Step
 
@@ -179,3 +179,16 @@ def split_sentences(text: str) -> list[str]:
         else:
             sentences.append(piece)
     return sentences
+
+
+def format_optional_steps(steps: Iterable[Step]) -> Iterator[str]:
+    """Yield the escaped lines of a list without numbers."""
+    for it in steps:
+        yield from format_step("-", lay_out(Step(safe_line(it.text), it.command)))
+
+
+def format_staying_out(steps: Sequence[Step]) -> Iterator[str]:
+    """Yield the section of a repair with the ``steps`` that save what it leaves in a copy."""
+    if steps:
+        yield "Some records stay out, although a copy has them:"
+        yield from format_optional_steps(steps)

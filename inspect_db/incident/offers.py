@@ -19,7 +19,7 @@ The backups from before an earlier recovery get none of these, but one line that
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from cursus import layout
@@ -32,7 +32,7 @@ from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
-from inspect_db.check.assessment import Impact, Offer
+from inspect_db.check.assessment import Impact, Offer, Step
 from inspect_db.check.steps import PlannedStep, compose_text
 from inspect_db.incident import impact, output_folder, replacement
 from inspect_db.incident.damage import Damage
@@ -124,6 +124,15 @@ def list_offers(
     if unused := directory.superseded_backups:
         # Without a ``backup_path``, because the verdict's last line would ask to look at it.
         yield Offer("unused_backup", f"{describe_superseded(unused)}.", command=None)
+
+
+def select_staying_out(offers: Iterable[Offer]) -> tuple[Step, ...]:
+    """Return the steps that save records of a copy which a repair could be expected to put back.
+
+    Nobody expects that of a topic that was deleted or truncated.
+    """
+    kinds = {"more_records", "other_history"}
+    return tuple(Step(it.text, it.command) for it in offers if it.kind in kinds)
 
 
 def ask_about_mount(directory: DirectorySalvage, removals: Sequence[Leftover]) -> Iterator[Offer]:

@@ -7,6 +7,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.plan import Plan
 from inspect_db.check import classification
+from inspect_db.check.assessment import Step
 from inspect_db.check.steps import PlannedStep
 from inspect_db.recovery.request import RecoveryRequest
 from inspect_db.recovery.result import Missing
@@ -27,6 +28,8 @@ class Build:
     advice: Sequence[str]
     #: Returns the steps that install the new directory in place of the given one.
     list_steps: Callable[[str], list[PlannedStep]]
+    #: After a rebuild, the steps that save the records of copies which it has not taken.
+    stays_out: tuple[Step, ...] = ()
 
     # Only a translation has the other fields. :class:`RecoveryReport` describes them.
     why_offsets_change: str | None = None

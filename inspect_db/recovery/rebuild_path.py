@@ -19,8 +19,10 @@ from cursus.formats.recovery import positions, salvage_report
 from cursus.formats.recovery.salvage_report import Report
 from cursus.host.private_files import PRIVATE_DIRECTORY
 from inspect_db.bootstrap import cutover
+from inspect_db.check.assessment import Step
 from inspect_db.failure import Failure
-from inspect_db.incident import applications
+from inspect_db.incident import applications, offers
+from inspect_db.incident.way_out import CommandContext
 from inspect_db.recovery import finalise
 from inspect_db.recovery.build import Build, review_definitions
 from inspect_db.recovery.missing import list_missing_after_rebuild
@@ -45,9 +47,18 @@ class _Planned(NamedTuple):
     missing: tuple[Missing, ...]
 
 
-def preview(request: RecoveryRequest, salvage: OpenSalvage) -> tuple[Missing, ...]:
+class Preview(NamedTuple):
+    """The fields of these names that the report of a rebuild would have."""
+
+    missing: tuple[Missing, ...]
+    stays_out: tuple[Step, ...]
+
+
+def preview(request: RecoveryRequest, salvage: OpenSalvage) -> Preview:
     """Return what :func:`build` would leave out once the broker has stopped, and write nothing."""
-    return _plan(request, salvage, target=None).missing
+    return Preview(
+        _plan(request, salvage, target=None).missing, _list_staying_out(request, salvage)
+    )
 
 
 def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirectory) -> Build:
@@ -74,6 +85,7 @@ def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirect
         startup_plan=startup_plan,
         settings=settings,
         missing=missing,
+        stays_out=_list_staying_out(request, salvage),
         advice=advice,
         list_steps=lambda old: cutover.list_rebuild_steps(
             old, request.paths, request.config, concerns_applications=bool(advice)
@@ -103,6 +115,11 @@ def _plan(request: RecoveryRequest, salvage: OpenSalvage, target: Path | None) -
         report, rebuild, settings.guessed_topics, outdated, plain_logs
     )
     return _Planned(report, rebuild, settings, tuple(missing))
+
+
+def _list_staying_out(request: RecoveryRequest, salvage: OpenSalvage) -> tuple[Step, ...]:
+    context = CommandContext(request.source, request.settings, request.fill_from)
+    return offers.select_staying_out(offers.list_offers(salvage.directory, context, rebuilds=True))
 
 
 def _save_held_back(target: Path, rebuild: Rebuild) -> None:

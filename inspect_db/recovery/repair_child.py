@@ -39,9 +39,10 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.check.assessment import Offer, Step
-from inspect_db.check.steps import format_step, lay_out
+from inspect_db.check.steps import format_optional_steps, format_staying_out, format_step, lay_out
 from inspect_db.failure import Failure
 from inspect_db.incident.assess import assess
+from inspect_db.incident.offers import select_staying_out
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage.backups.choice import choose_copies, describe_choice
 from inspect_db.salvage.backups.copies import keep_backups_open
@@ -139,6 +140,7 @@ class RepairInspector:
             verdict_command=_format_verdict_command(context),
             is_behind_copy=found.is_behind_backup,
             offers=_format_offers(found.offers),
+            stays_out=list(format_staying_out(select_staying_out(found.offers))),
             repaired=_describe_repair(repair) if repair else None,
         )
 
@@ -153,11 +155,13 @@ class RepairInspector:
             return evidence, parallel_scan.plan(evidence, config, now, for_writer=True)
 
     @_explain_errors()
-    def preview(self, new_dir: str) -> Sequence[str]:
-        """List what :meth:`build` would lose."""
-        if missing := run.preview(self._make_request(new_dir), self._checked):
+    def preview(self, new_dir: str) -> Built:
+        """Say what :meth:`build` would lose, and what it would leave in the copies."""
+        missing, stays_out = run.preview(self._make_request(new_dir), self._checked)
+        if missing:
             self._require_readable_copies()
-        return list(summary.format_losses(missing))
+        losses = list(summary.format_losses(missing))
+        return Built(losses, advice=(), stays_out=list(format_staying_out(stays_out)))
 
     @_explain_errors()
     def build(self, new_dir: str) -> Built:
@@ -233,8 +237,7 @@ def _choose_sources(question: Question) -> tuple[list[str], list[str]]:
 
 
 def _format_offers(offers: Sequence[Offer]) -> list[str]:
-    steps = (Step(safe_line(it.text), it.command) for it in offers if it.backup_path)
-    return [line for it in steps for line in format_step("-", lay_out(it))]
+    return list(format_optional_steps(Step(it.text, it.command) for it in offers if it.backup_path))
 
 
 def _format_verdict_command(context: CommandContext) -> str:
@@ -261,4 +264,7 @@ def _describe_build(report: result.RecoveryReport, plan: Plan | None = None) -> 
     losses = list(summary.format_losses(report.missing))
     advice = list(summary.format_advice(report))
     returned = list(summary.format_returned(report, _MOST_RETURNED))
-    return Built(losses, advice, plan, returned, concerns_applications=bool(report.advice))
+    stays_out = list(format_staying_out(report.stays_out))
+    return Built(
+        losses, advice, plan, returned, stays_out, concerns_applications=bool(report.advice)
+    )

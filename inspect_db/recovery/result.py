@@ -73,6 +73,8 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[Missing, ...]
     #: One line for each range of records that comes from a copy or from the journal.
     returned: tuple[str, ...] = ()
+    #: After a rebuild, the optional steps that save the records of copies which it has not taken.
+    stays_out: tuple[Step, ...] = ()
     #: Sentences for the owners of the applications. The steps of a translation have them too.
     advice: tuple[str, ...] = ()
     notes: tuple[str, ...]

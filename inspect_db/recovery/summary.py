@@ -17,7 +17,7 @@ from cursus.console.name_lists import format_names
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import RecoveryPaths
-from inspect_db.check.steps import find_command, format_step, lay_out
+from inspect_db.check.steps import find_command, format_staying_out, format_step, lay_out
 from inspect_db.check.transaction_text import describe_incomplete
 from inspect_db.incident.applications import KEEP_LATER_EVENTS
 from inspect_db.incident.step_order import OUTDATED_MANIFEST
@@ -93,6 +93,7 @@ def format_repair_report(result: RecoveryReport) -> list[str]:
         *_describe_contents(result),
         *format_losses(result.missing),
         *format_returned(result),
+        *format_staying_out(result.stays_out),
         *format_advice(result),
         *(f"Note: {safe_text(text)}." for text in result.notes),
         f"Any readable records that were left out are in {safe_text(result.salvage_dir)}.",
@@ -176,6 +177,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
         yield f"{safe_text(item.text)}."
         if number < detailed_kinds and _has_new_details(result, item):
             yield from _list_details(item, max_details)
+    yield from format_staying_out(result.stays_out)
     yield from map(safe_text, result.advice if result.keeps_offsets else _describe_restart(result))
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
     hidden_count = len(result.notes[max_notes:])

@@ -119,13 +119,14 @@ class _Run:
             times = {it.path: it.mtime_ns for it in found.repair.view.entries}
             losses = [*self._list_unread(found.repair.plan, times)]
             if self._needs_consent(losses):
-                return self._ask(decision, report.describe_put_back(request, found), losses)
+                intention = report.describe_put_back(request, found)
+                return self._ask(decision, intention, [*losses, *decision.stays_out])
             if request.execute:
                 if found.archives_logs:
                     places.make_folder(self._disk, archive, self._log_dir)
                 found.install(self._disk, archive)
             self._say(report.announce_put_back(request, found))
-            self._pass_on(losses)
+            self._pass_on([*losses, *decision.stays_out])
             self._say(report.advise_on_put_back(request, decision, found, archive))
         return self._conclude(decision, has_losses=bool(losses))
 
@@ -136,13 +137,13 @@ class _Run:
         intention = [*report.describe_rebuild(request, folder)]
         # The build lists the losses too, so only a run that may stop needs the preview.
         if not (request.execute and request.accept_loss):
-            losses = [*self._child.preview(folder.new_dir)]
-            losses += self._list_unread(decision.plan, decision.times)
+            preview = self._child.preview(folder.new_dir)
+            losses = [*preview.losses, *self._list_unread(decision.plan, decision.times)]
             if self._needs_consent(losses):
-                return self._ask(decision, intention, losses)
+                return self._ask(decision, intention, [*losses, *preview.stays_out])
             if not request.execute:
                 self._say(report.announce_rebuild(request, has_losses=bool(losses)))
-                self._pass_on([*decision.incidents, *losses])
+                self._pass_on([*decision.incidents, *losses, *preview.stays_out])
                 self._say(intention)
                 return self._conclude(decision, has_losses=bool(losses))
         with ExitStack() as stack:
@@ -156,7 +157,7 @@ class _Run:
                 # Only the new files show the age of the records that come back from copies.
                 losses = [*built.losses, *self._list_unread(job.new, job.source.times)]
                 if self._needs_consent(losses):
-                    return self._ask(decision, intention, losses)
+                    return self._ask(decision, intention, [*losses, *built.stays_out])
                 unused_build.pop_all()
             job.execute()
         return self._report_rebuild(folder, built._replace(losses=losses), job, decision)
@@ -197,7 +198,7 @@ class _Run:
         self, folder: RebuildFolder, built: Built, job: Replacement, decision: Decision | None
     ) -> Outcome:
         self._say(report.announce_rebuild(self._request, has_losses=bool(built.losses)))
-        self._pass_on([*built.losses, *built.returned])
+        self._pass_on([*built.losses, *built.returned, *built.stays_out])
         self._say(report.locate_old_files(folder, job))
         self._pass_on(built.advice)  # last, because a closed topic waits for its owner
         return self._conclude(

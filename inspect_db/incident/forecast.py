@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 
-from cursus.formats.consumer_offsets.keys import is_default_group
 from cursus.formats.recovery.incomplete_transactions import IncompleteTransaction
 from cursus.formats.recovery.salvage_report import PassedRange
 from cursus.replay.changes.storage_state import PartitionKey
@@ -24,6 +23,7 @@ from inspect_db.incident.damage import Damage
 from inspect_db.incident.group_offsets import GroupOffsets
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss
+from inspect_db.salvage.consumers.unused_group import is_unused_default_group
 from inspect_db.salvage.metadata import definitions
 from inspect_db.salvage.reading.problems import predates_manifests
 
@@ -156,8 +156,7 @@ class Forecast:
     ) -> Iterator[Impact]:
         plan, keys = self._plan, self._partitions
         for position in positions:
-            # The broker creates the default group itself, so it counts only if it was used.
-            if not is_default_group(position.name) or self._has_committed(position.name):
+            if any(position.offsets.values()) or not is_unused_default_group(plan, position.name):
                 yield from impact.make_group_rows(position, plan, keys, losses, rebuilds=rebuilds)
         may_lack_groups = (
             self._salvage.consumers.positions.missing_groups_reason
@@ -170,9 +169,6 @@ class Forecast:
                 impact.count_unread(plan, key, start=0, loss=losses.get(key)) for key in keys
             )
             yield from impact.make_row("read_again", Count.at_most(total))
-
-    def _has_committed(self, group: str) -> bool:
-        return any(commit.group == group for commit in definitions.list_last_commits(self._plan))
 
     def _count_missing_versions(self, losses: dict[PartitionKey, Loss]) -> Iterator[Impact]:
         """Yield the lost versions of each aggregate in the event-sourced topics."""

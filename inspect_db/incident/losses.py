@@ -31,7 +31,8 @@ from inspect_db.salvage.backups.passed_records import EarlierReads
 from inspect_db.salvage.metadata.commit_counts import Commits, count_unwritten
 from inspect_db.salvage.reading.frames import LENGTH_BYTES
 from inspect_db.salvage.reading.log import Log
-from inspect_db.salvage.reading.log_end import explain_unproven_end, find_own_end
+from inspect_db.salvage.reading.log_end import explain_unproven_end, find_own_end, has_lost_end
+from inspect_db.salvage.unknown_end import may_have_lost_end
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 
@@ -91,6 +92,8 @@ class Loss:
     markers: Count = Count()
     #: The records that may have followed ``end``.
     lost_after_end: Count = Count()
+    #: The log has lost its end, but the checkpoint of a clean stop says that it was ``end``.
+    ends_at_clean_stop: bool = False
     #: The offsets of readable records that a restore does not send: events after a missing version
     #: of their aggregate, and records that may be corrupt or uncommitted.
     blocked_events: list[int] = field(default_factory=list)
@@ -197,6 +200,8 @@ def count_loss(
     offsets_in_journal = _count_offsets_in_journal(log, salvaged)
     certain_end = max([indexed_end, *log.longer_backup_ends.values()])
     was_longer = max(certain_end, implied_log_end.offset) > loss.end + offsets_in_journal
+    if not (is_end_unknown or was_longer):
+        loss.ends_at_clean_stop = _ends_at_clean_stop(directory, log, loss)
     if was_longer and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
         has_markers = salvaged.markers or commits.get(key)
@@ -331,6 +336,12 @@ def _count_markers(
         return UNKNOWN if producers.present or not partition.hwm.present else Count()
     had_markers = any(name.startswith(_MARKER_PRODUCERS) for name in producers.checkpoint.producers)
     return UNKNOWN if had_markers else Count()
+
+
+def _ends_at_clean_stop(directory: DirectorySalvage, log: Log, loss: Loss) -> bool:
+    """Does a clean stop's checkpoint show the lost end, at which a rebuild then continues?"""
+    is_at_checkpoint = directory.keeps_offsets and loss.end == log.hwm and has_lost_end(log)
+    return is_at_checkpoint and not may_have_lost_end(directory, log)
 
 
 def _count_beyond_end(log: Log, loss: Loss, salvaged: Salvaged) -> Count:

@@ -30,7 +30,7 @@ MEASURES: Final[Mapping[str, str]] = {
     "recoverable": "recoverable records",
     "possibly_missing": "records that may be lost",
     "read_again": "records redelivered",
-    "never_read": "records missed",
+    "never_read": "records possibly missed",
     "missing_versions": "versions missing",
 }
 NOT_STORED: Final = (

@@ -36,6 +36,7 @@ from inspect_db.failure import Failure
 from inspect_db.recovery.rebuild.definitions import Topics
 from inspect_db.recovery.rebuild.group_history import read_group_history
 from inspect_db.recovery.rebuild.logs import LogPlan
+from inspect_db.salvage.consumers.unused_group import is_unused_default_group
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.reused_offsets import avoid_reused_offsets
 
@@ -216,6 +217,12 @@ class Groups:
         partition = keys.partition_of(record.key(), self._topics.internal.partitions)
         self.appended[partition].append(Record(key=record.key().encode(), payload=payload))
         self._changed.add(name)
+
+    def may_be_used(self, group: GroupPlan) -> bool:
+        """Is it an application's group? Damage to its topic may hide that a default group is."""
+        may_have_lost_commits = group.repeats is not None and self.history.keeps is not None
+        is_unused = is_unused_default_group(self._directory.plan, group.name)
+        return bool(group.offsets) or may_have_lost_commits or not is_unused
 
     def accounts_for(self, commit: StagedOffset, *, was_stored: bool) -> bool:
         """Can the journal keep this commit, without a startup check reporting it as lost?"""

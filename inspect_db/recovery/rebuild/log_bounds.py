@@ -14,13 +14,11 @@ from cursus import layout
 from cursus.formats.metadata.log_start import Removal, StartRecord
 from cursus.formats.segment.loss_record import Loss
 from cursus.replay.checks.lost_end import MAX_LOST_OFFSETS
-from cursus.replay.clean_stop import may_checkpoints_lag
 from inspect_db.failure import Failure
 from inspect_db.salvage.directory import DirectorySalvage
 from inspect_db.salvage.reading.log import Log
-from inspect_db.salvage.reading.log_end import explain_unproven_end
 from inspect_db.salvage.reading.problems import list_known_ends
-from inspect_db.salvage.reading.torn_writes import count_torn_bytes
+from inspect_db.salvage.unknown_end import may_have_lost_end
 
 #: A log whose end is unknown continues at a multiple of this, at least this far from any known end.
 END_MARGIN: Final = 10_000_000
@@ -53,7 +51,7 @@ def find_jump(directory: DirectorySalvage, log: Log, appended: int) -> int | Non
     # A client can commit any offset, so an absurd one must not use up the others.
     ends = (it for it in _list_known_ends(directory, log) if it <= log.end + MAX_LOST_OFFSETS)
     highest = max([log.end, *ends])
-    if highest > log.end + appended or _may_have_lost_end(directory, log):
+    if highest > log.end + appended or may_have_lost_end(directory, log):
         return (highest // END_MARGIN + 2) * END_MARGIN
     return None
 
@@ -84,22 +82,3 @@ def _list_known_ends(directory: DirectorySalvage, log: Log) -> Iterator[int]:
             yield it.backup.plan.partitions[log.key].log.log_end
     for group in directory.list_groups_to_restore():
         yield group.offsets.get(topic, {}).get(partition, 0)
-
-
-def _may_have_lost_end(directory: DirectorySalvage, log: Log) -> bool:
-    topic = log.key[0]
-    has_no_files = not (log.files.listing.logs or log.hwm)
-    lacks_last_segment = log.end in log.gap_classifier.vanished_bases
-    # Only the checkpoint of a clean stop shows how many records damage at the end has hit.
-    ends_in_damage = log.has_unfilled_tail() and not count_torn_bytes(log)
-    has_uncounted_tail = ends_in_damage and (
-        log.hwm <= log.trusted_end or may_checkpoints_lag(log.plan)
-    )
-    may_be_older_copy = topic != layout.INTERNAL_TOPIC and directory.staleness.explain_doubt(topic)
-    return bool(
-        has_no_files
-        or lacks_last_segment
-        or has_uncounted_tail
-        or may_be_older_copy
-        or explain_unproven_end(log)
-    )

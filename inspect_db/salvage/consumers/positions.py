@@ -596,7 +596,7 @@ def _describe_lost_decision(
             if it
         )
         if not is_decision_known:
-            return f'the journal has lost the last commit of transaction "{name}"'
+            return f'the journal no longer shows whether transaction "{name}" had offsets to commit'
     return None
 
 

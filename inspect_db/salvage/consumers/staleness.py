@@ -23,9 +23,8 @@ from inspect_db.salvage.backups.comparison import Comparison
 #: Findings that suggest files of different ages, if a broker was running. A log may have been
 #: copied before its checkpoint. And without the journal, an interrupted commit stays in only some
 #: of its logs.
-_SIGNS_OF_A_LIVE_COPY: Final = frozenset(
-    {*classification.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
-)
+_JOURNAL_MISSING: Final = "journal_missing_with_markers"
+_SIGNS_OF_A_LIVE_COPY: Final = frozenset({*classification.AHEAD_OF_LOG_CODES, _JOURNAL_MISSING})
 
 
 class Staleness(NamedTuple):
@@ -35,19 +34,22 @@ class Staleness(NamedTuple):
     topics: frozenset[str]
     #: Even a log of another topic may have. Then no loss has an upper bound.
     affects_any_log: bool
-    #: The files come from different points in time.
+    #: The files may come from different points in time.
     has_mixed_ages: bool
     #: A sentence about an intact log that shows this, although no finding does.
     short_log_sign: str | None
     #: A sentence for each case in which a backup proves that a group skips records.
     skips: Sequence[str]
+    #: No file contradicts another. Only the lost journal could have shown that none is too old.
+    only_lacks_journal: bool
 
     def explain_doubt(self, topic: str) -> str | None:
         """Say why the logs of a topic may lack records although they look whole, if they may."""
         if self.affects_any_log:
-            return (
-                "the files come from different points in time, so any log may lack its last records"
-            )
+            cause = "the files may come from different points in time"
+            if self.only_lacks_journal:
+                cause = "the journal is gone and the broker was not stopped cleanly"
+            return f"{cause}, so any log may lack its last records"
         if topic in self.topics:
             name = format_names([topic])
             return f"the files of {name} may be an older copy, without the last records"
@@ -87,7 +89,19 @@ def find_staleness(
     )
     topics = stale.union(_find_topics_with_old_layout(evidence, plan))
     topics.difference_update(plan.topics.undeclared)
-    return Staleness(frozenset(topics), affects_any_log, has_mixed_ages, short_log_sign, skips)
+    only_lacks_journal = (
+        was_running
+        and codes & _SIGNS_OF_A_LIVE_COPY == {_JOURNAL_MISSING}
+        and not ("different_times" in by_kind or short_logs or skips)
+    )
+    return Staleness(
+        frozenset(topics),
+        affects_any_log,
+        has_mixed_ages,
+        short_log_sign,
+        skips,
+        only_lacks_journal,
+    )
 
 
 def _count_stale_topics(stale: set[str], by_kind: FindingsByKind, plan: Plan) -> int:

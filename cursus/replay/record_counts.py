@@ -135,3 +135,11 @@ def _count_distinct(runs: Iterable[_OffsetRun]) -> int:
         else:
             joined.append(run)
     return sum(run.records for run in joined)
+
+
+def count_without_markers(
+    plan: Plan, key: PartitionKey, first: int, last: int, offsets: int
+) -> int:
+    """Count the application records among this many ``offsets`` from ``first`` to ``last``."""
+    index = plan.partitions[key].transactions
+    return max(0, offsets - index.count_markers(last + 1) + index.count_markers(first))

@@ -23,6 +23,7 @@ from cursus.replay.changed_records import find_changed_frames
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
+from cursus.replay.record_counts import count_without_markers
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Impact, Incident, Kind
 from inspect_db.check.renames import UNRECOGNISED_KINDS, Rename
@@ -94,7 +95,7 @@ def compute_impact(
     logs = (it for it in repair.originals.logs if not f"{it.entry.path}/".startswith(renamed))
     for key, first, last, offsets, _ in (it for log in logs for it in log.ranges):
         if key[0] != layout.INTERNAL_TOPIC:
-            restored[key] += impact.count_without_markers(repair.plan, key, first, last, offsets)
+            restored[key] += count_without_markers(repair.plan, key, first, last, offsets)
     for (topic, partition), count in sorted(restored.items()):
         figure = Count.exactly(count)
         yield from impact.make_row("recoverable", figure, topic=topic, partition=partition)

@@ -12,6 +12,7 @@ from cursus.backup.repair.in_place import PutBack
 from cursus.backup.repair.places import RebuildFolder
 from cursus.backup.repair.request import Request
 from cursus.backup.replace import Replacement
+from cursus.console.name_lists import join_with_and
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity, format_range
 from cursus.evidence import recovery_report
@@ -22,6 +23,7 @@ from cursus.evidence.repair_messages import Decision
 from cursus.evidence.restores import read_restore_history
 from cursus.formats.recovery import restore_history
 from cursus.host import mounts
+from cursus.replay.record_counts import count_without_markers
 
 _MAX_ROWS: Final = 20
 
@@ -130,13 +132,19 @@ def _list_ranges(found: PutBack) -> list[RecordRange]:
 
 
 def _count_put_back(request: Request, found: PutBack) -> str:
+    ranges, plan = _list_ranges(found), found.repair.plan
+    records = sum(
+        count_without_markers(plan, it.key, it.first, it.last, it.records) for it in ranges
+    )
     counts = {
-        "record": sum(item.records for item in _list_ranges(found)),
+        "record": records,
+        "transaction marker": sum(it.records for it in ranges) - records,
         "compaction marker": sum(bool(log.marker) for log in found.repair.originals.logs),
     }
-    what = " and ".join(format_quantity(count, noun) for noun, count in counts.items() if count)
+    amounts = [format_quantity(count, noun) for noun, count in counts.items() if count]
+    what = join_with_and(amounts) if amounts else "the original bytes"
     logs = format_quantity(len(found.repair.originals.logs), "log")
-    return f"{what or 'the original bytes'} back into {logs} of {request.log_dir}"
+    return f"{what} back into {logs} of {request.log_dir}"
 
 
 def _list_rows(ranges: Sequence[RecordRange]) -> Iterator[str]:

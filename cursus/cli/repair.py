@@ -13,6 +13,7 @@ from cursus.backup.repair.request import Request
 from cursus.backup.repair.run import Outcome, run_repair
 from cursus.backup.staging import describe_os_error
 from cursus.backup.trees import ReplaceError
+from cursus.cli import broker_directory
 from cursus.cli.help_layout import Command
 from cursus.cli.output import print_error, print_message, print_wrapped
 from cursus.console import terminal
@@ -20,8 +21,7 @@ from cursus.console.progress_bar import show_on_terminal
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.repair_messages import InspectorError
 from cursus.replay.startup_config import STARTUP_KEYS
-from cursus.settings.load import load_to_predict
-from cursus.settings.table import DEFAULTS, RETENTION_KEYS, SETTINGS, ConfigError
+from cursus.settings.table import DEFAULTS, RETENTION_KEYS
 from cursus.storage.disk.locks import StorageLockedError
 
 _AFTER_INTERRUPTION: Final = (
@@ -137,8 +137,8 @@ def _print_line(line: str) -> None:
             print_wrapped(line)
 
 
-def _fail(text: str, *items: str) -> NoReturn:
-    print_error(text, *items)
+def _fail(text: str) -> NoReturn:
+    print_error(text)
     sys.exit(Outcome.IMPOSSIBLE.value)
 
 
@@ -149,17 +149,14 @@ def _find_broker(
     file = config if config is not None else os.environ.get("CONFIG_PATH") or None
     uses = [*_USED_KEYS, *([] if log_dir else ["log_dir"])]
     uses += [] if no_backups else ["backup_series_dir"]
-    settings = _load_settings(file and os.path.expanduser(file), uses)
-    # The image sets these two variables, and has no file.
-    named = [it for it in (settings.get("log_dir"), _read_variable("log_dir")) if it]
-    series = _read_variable("backup_series_dir") or settings.get("backup_series_dir")
+    settings = broker_directory.load_settings(file and os.path.expanduser(file), uses)
+    named = broker_directory.list_log_dirs(settings) or [DEFAULTS.log_dir]
+    series = broker_directory.read_variable("backup_series_dir") or settings.get(
+        "backup_series_dir"
+    )
     if log_dir is None:
-        if not named:
-            raise click.UsageError("pass --log-dir, or a --config that sets log_dir")
-        if not _is_same_directory(named[0], named[-1]):
-            raise click.UsageError("log_dir and $LOG_DIR name two directories, so pass --log-dir")
-        log_dir = named[0]
-    elif not any(_is_same_directory(log_dir, it) for it in named or [DEFAULTS.log_dir]):
+        log_dir = broker_directory.choose_log_dir(settings)
+    elif not any(broker_directory.is_same_directory(log_dir, it) for it in named):
         if config is None:  # the variables are of another broker
             return None, {}, log_dir, None
         if series and not no_backups:
@@ -167,28 +164,3 @@ def _find_broker(
         series = None
     file = file and os.path.abspath(os.path.expanduser(file))
     return file, settings, log_dir, os.path.realpath(series) if series and not no_backups else None
-
-
-def _load_settings(file: str | None, uses: Sequence[str]) -> Mapping[str, Any]:
-    try:
-        loaded = load_to_predict(file, uses=uses)
-    except ConfigError as error:
-        _fail(*error.args)
-    for warning in loaded.warnings:
-        print_message(f"warning: {warning}")
-    return dict(loaded.explicit)
-
-
-def _read_variable(key: str) -> str | None:
-    """Return a path from the environment, as a broker reads it."""
-    name = SETTINGS[key].variable
-    if not (text := os.environ.get(name, "")).strip():
-        return None
-    return str(load_to_predict(None, {name: text}).explicit[key])
-
-
-def _is_same_directory(path: str, other: str) -> bool:
-    try:  # a second mount gives a directory another name
-        return os.path.samefile(path, other)
-    except OSError:
-        return os.path.realpath(path) == os.path.realpath(other)

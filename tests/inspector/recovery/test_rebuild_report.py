@@ -72,7 +72,7 @@ def make_request(*copies, **options):
 def preview_and_recover(*copies):
     """Return the report, after checking that a preview writes nothing and has the same losses."""
     before = entries(Path())
-    foreseen = preview(make_request(*copies))
+    foreseen = preview(make_request(*copies)).missing
     assert entries(Path()) == before
     report = recover(make_request(*copies))
     assert (report.missing, report.keeps_offsets) == (foreseen, True)
@@ -183,12 +183,12 @@ def test_a_group_that_has_nothing_to_repeat_is_not_listed(tmp_path):
         runtime.storage.commit_offsets("mail", "orders", {0: 20})
     backup = copy(tmp_path / "logs", tmp_path / "backup")
     shutil.rmtree(Path("logs", layout.INTERNAL_TOPIC))
-    assert [it.kind for it in preview(make_request(backup))] == ["groups"]
+    assert [it.kind for it in preview(make_request(backup)).missing] == ["groups"]
 
 
 def test_a_copy_brings_back_every_record_but_cannot_show_later_changes_of_access(original):
     zero(ORDERS, 10, 12, 20)
-    assert preview(make_request(original)) == ()
+    assert preview(make_request(original)).missing == ()
     Path("logs", layout.MANIFEST).unlink()
     (missing,) = preview_and_recover(original).missing
     assert (missing.kind, missing.details) == ("old_settings", ("carts", "orders"))
@@ -210,7 +210,7 @@ def test_what_a_crash_has_torn_is_no_loss():
 
 def test_a_preview_takes_a_running_broker_for_no_loss():
     with BlockingRuntime.start("logs"):
-        assert preview(make_request()) == ()
+        assert preview(make_request()).missing == ()
 
 
 def test_a_build_for_a_repair_has_no_checksum_list_and_is_reused_while_unchanged(monkeypatch):

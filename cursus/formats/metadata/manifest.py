@@ -40,6 +40,7 @@ In an *event-sourcing* topic, the records of each key are numbered events, which
 Source: docs/spec/manifest.md, sections 2, 3, 5.1 and 6; docs/spec/README.md, decisions 16 and 30.
 """
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -399,6 +400,14 @@ def _parse_first_value(data: bytes) -> tuple[JsonValue, int]:
         return canonical_json.parse_prefix(data)
     except JsonError as error:
         raise error.with_code("manifest_json_invalid") from None
+
+
+def decode_reencoded(data: bytes) -> tuple[TopicDefinition, ...] | None:
+    """Return the topics of a manifest whose only fault is its encoding, or else ``None``."""
+    try:
+        return decode(data.decode(json.detect_encoding(data)).encode()).definitions
+    except UnicodeError, FormatError:
+        return None
 
 
 def read_version_and_topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:

@@ -27,8 +27,9 @@ from cursus.replay.verdicts import MANIFEST_STEP
 class ManifestReplay:
     """The result of step 1.
 
-    ``definitions`` is ``None`` if the manifest cannot be read. ``later`` is set for a valid
-    manifest of a later release. This broker refuses it, but its topics are known.
+    ``definitions`` is ``None`` if the manifest cannot be read. This broker refuses a manifest that
+    an editor has saved in another encoding, or that of a ``later`` release, but their topics are
+    known.
     ``writer_findings`` says what the later release itself does about its manifest. They are not
     among ``findings``, which answer for this broker.
     """
@@ -147,7 +148,9 @@ def _check_whole_definitions(definitions: tuple[TopicDefinition, ...]) -> tuple[
 
 
 def _read_rejected_manifest(data: bytes, problem: Finding) -> ManifestReplay:
-    """Recover the topic names, and from the manifest of a later release also the definitions."""
+    """Recover the topic names, and from a manifest that is intact also the definitions."""
+    if (reencoded := topic_manifest.decode_reencoded(data)) is not None:
+        return replace(_reject_manifest(problem), definitions=reencoded)
     version, names = topic_manifest.read_version_and_topic_names(data)
     later_format = topic_manifest.describe_later_format(data)
     if not later_format:

@@ -12,9 +12,7 @@ existed. The offsets of :func:`list_last_commits` are only for the operator's re
 release is one of the upstream broker whose formats are newer than ours.
 """
 
-import json
-from collections.abc import Sequence, Set
-from contextlib import suppress
+from collections.abc import Set
 from dataclasses import fields, replace
 from typing import Any, Final
 
@@ -42,7 +40,7 @@ from inspect_db.salvage.metadata import later_release
 from inspect_db.salvage.metadata.transactions import COMMIT_STATES
 
 _OFFSETS_DEPEND_ON: Final = frozenset({layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
-_UNDEFINED_STORAGE: Final = "topic_storage_without_definition"
+UNDEFINED_STORAGE: Final = "topic_storage_without_definition"
 
 
 class _AnyManifest(msgspec.Struct):
@@ -67,9 +65,7 @@ def read_declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefin
             name: replace(item, partitions=max(item.partitions, partition_counts.get(name, 0)))
             for name, item in plan.manifest.by_name.items()
         }
-    # The broker rejects this manifest. It may still be intact, in another encoding or version.
-    if reencoded := _decode_reencoded_manifest(evidence):
-        return {item.name: item for item in reencoded}
+    # The broker rejects this manifest. It may still be intact, in another version.
     if plan.manifest.version in {None, *later_manifest.VERSIONS}:
         # We know this version, or none is readable, so the manifest is damaged. Do not guess: a
         # damaged field would read as its default, and the default gives everyone access.
@@ -97,15 +93,6 @@ def _has_damaged_name(entry: dict[str, Any]) -> bool:
     return bool(unknown and {"auth_policy", "cleanup_policy"} - members)
 
 
-def _decode_reencoded_manifest(evidence: Evidence) -> Sequence[TopicDefinition]:
-    """The topics of a manifest that is valid, except that an editor has changed its encoding."""
-    with suppress(OSError, ValueError):
-        data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
-        text = data.decode(json.detect_encoding(data))
-        return topic_manifest.decode(text.encode()).definitions
-    return ()
-
-
 def find_doubt_about_offsets(plan: Plan, parts: Set[str] = _OFFSETS_DEPEND_ON) -> str | None:
     """Return the first reason to distrust the committed offsets, or ``None``.
 
@@ -126,7 +113,7 @@ def find_doubt_about_offsets(plan: Plan, parts: Set[str] = _OFFSETS_DEPEND_ON) -
     for item in filter(concerns_salvage, plan.findings):
         if (item.code, item.path) in already_checked or later_release.is_decoded(item, plan):
             continue
-        is_about_manifest = item.path == layout.MANIFEST or item.code == _UNDEFINED_STORAGE
+        is_about_manifest = item.path == layout.MANIFEST or item.code == UNDEFINED_STORAGE
         if is_about_manifest and layout.MANIFEST not in parts:
             continue  # a lost manifest involves every topic
         if item.code == "committed_offset_out_of_range":

@@ -147,7 +147,10 @@ def check_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         state = "undeclared" if declarations_known and name not in declared else "live"
         topic = TopicStorage(name, declared.get(name), directory=True, state=state)
         _collect_files(evidence, topic, older_name_forms)
-        if name in declared or topic.partitions or topic.older_names:
+        # Without the declarations, only the marker shows that an emptied topic was once truncated.
+        marker = layout.topic_file(name, layout.LIFECYCLE_EPOCH)
+        shows_epoch = not declarations_known and evidence.get(marker)
+        if name in declared or topic.partitions or topic.older_names or shows_epoch:
             topics[name] = topic
     unreadable_paths = find_unreadable_entries(evidence)
     for name in sorted(declared):

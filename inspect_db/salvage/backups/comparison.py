@@ -26,6 +26,7 @@ its end, that topic may be shorter than in the backup, or have new records at it
 ``(topic, partition number)``.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -33,6 +34,7 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats import timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -58,7 +60,7 @@ from inspect_db.salvage.backups.shared_records import (
     compare_logs,
     is_same_record,
 )
-from inspect_db.salvage.metadata.definitions import read_declared_topics
+from inspect_db.salvage.metadata.definitions import UNDEFINED_STORAGE, read_declared_topics
 from inspect_db.salvage.reading import extents
 from inspect_db.salvage.reading.log import Log
 
@@ -80,7 +82,8 @@ class Comparison:
     """
 
     def __init__(self, evidence: Evidence, plan: Plan, backup: Backup) -> None:
-        self._evidence, self.plan, self.backup = evidence, plan, backup
+        self.evidence, self.plan, self.backup = evidence, plan, backup
+        self._substitutes: Mapping[str, TopicDefinition] = {}
         self._relations: dict[str, Relation] = {}
         self._partition_relations: dict[str, set[Relation]] = {}
         self._shared = backup.recall_comparison(evidence, plan)
@@ -88,6 +91,15 @@ class Comparison:
         self.backup_partitions: dict[str, list[PartitionKey]] = {}
         for key in backup.plan.partitions:
             self.backup_partitions.setdefault(key[0], []).append(key)
+
+    def with_substitutes(self, definitions: Mapping[str, TopicDefinition]) -> Comparison:
+        """Return a comparison in which these ``definitions`` replace a manifest that is lost.
+
+        A rebuild declares them, so they must lead to the same results before it as afterwards.
+        """
+        other = Comparison(self.evidence, self.plan, self.backup)
+        other._substitutes, other._shared = definitions, self._shared
+        return other
 
     def find_relation(self, topic: str) -> Relation:
         """Return how the backup's topic relates to the directory's; see :data:`Relation`."""
@@ -105,7 +117,7 @@ class Comparison:
     def list_sides(self, key: PartitionKey) -> tuple[Side, Side]:
         """A partition of the directory, and that of the backup."""
         theirs = Side(self.backup.evidence, self.backup.plan.partitions[key])
-        return Side(self._evidence, self.plan.partitions[key]), theirs
+        return Side(self.evidence, self.plan.partitions[key]), theirs
 
     def compare(self, key: PartitionKey) -> SharedRecords:
         """Compare every record that both have in a partition.
@@ -129,7 +141,7 @@ class Comparison:
         for key, ours in self.plan.partitions.items():
             if key[0] == layout.INTERNAL_TOPIC:
                 continue
-            side = Side(self._evidence, ours)
+            side = Side(self.evidence, ours)
             own = sum(map(side.count_records, side.list_segments().values()))
             total += own
             if self.can_reveal_damage(key):
@@ -184,7 +196,7 @@ class Comparison:
     @cached_property
     def was_rebuilt_since(self) -> bool:
         """Does the directory record a rebuild since the backup, and nothing that goes back?"""
-        ours, theirs = map(_read_restore_history, (self._evidence, self.backup.evidence))
+        ours, theirs = map(_read_restore_history, (self.evidence, self.backup.evidence))
         return restore_history.was_only_rebuilt(before=theirs, after=ours)
 
     @cached_property
@@ -212,7 +224,7 @@ class Comparison:
         Each backup has a file that lists its checksums, and a restore copies that file too.
         """
         ours, theirs = (
-            it.get(layout.CHECKSUM_LIST) for it in (self._evidence, self.backup.evidence)
+            it.get(layout.CHECKSUM_LIST) for it in (self.evidence, self.backup.evidence)
         )
         if ours is None or theirs is None:
             return ours is not None
@@ -222,7 +234,7 @@ class Comparison:
             made_at = max(made_at, timestamps.from_unix_ns(theirs.mtime_ns))
         if timestamps.from_unix_ns(ours.ctime_ns) < made_at:
             return False
-        own_list = self._evidence.read(ours.path, theirs.size)
+        own_list = self.evidence.read(ours.path, theirs.size)
         return own_list != self.backup.evidence.read(ours.path, theirs.size)
 
     def looks_restored_from_older_backup(self, ours: str, theirs: str) -> bool:
@@ -231,13 +243,13 @@ class Comparison:
         It does if it still matches a checksum list in the directory, or if it was last modified
         before the backup's file ``theirs``.
         """
-        own_file, backup_file = self._evidence.get(ours), self.backup.evidence.get(theirs)
+        own_file, backup_file = self.evidence.get(ours), self.backup.evidence.get(theirs)
         is_older = (
             own_file is not None
             and backup_file is not None
             and own_file.mtime_ns < backup_file.mtime_ns
         )
-        return is_verified(self._evidence, ours) or (is_older and self.has_original_file_times)
+        return is_verified(self.evidence, ours) or (is_older and self.has_original_file_times)
 
     def shares_file_times(self, topic: str) -> bool:
         """Does any file of the topic have the same modification time on both sides?
@@ -249,6 +261,8 @@ class Comparison:
     def get_lifecycle_epochs(self, topic: str) -> tuple[int, int]:
         """The lifecycle epochs of the records in the directory and in the backup."""
         ours = self.plan.find_lifecycle_epoch(topic)
+        if topic in self._declared and topic not in self.plan.topics.topics:  # it has no marker
+            ours = self._declared[topic].lifecycle_epoch or 1
         theirs = self.backup.plan.find_lifecycle_epoch(topic)
         return ours, theirs
 
@@ -278,9 +292,9 @@ class Comparison:
         Without groups, the content looks as if somebody had deleted each topic. But the empty logs
         of ``__consumer_offsets`` would then have kept their times.
         """
-        if not self.backup.is_of_series or self._evidence.get(layout.RESTORE_HISTORY):
+        if not self.backup.is_of_series or self.evidence.get(layout.RESTORE_HISTORY):
             return False
-        logs = [it for it in self._evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
+        logs = [it for it in self.evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
         if not logs or any(it.mtime_ns < self.backup.changed_ns for it in logs):
             return False
         # A copy has new times too, and a recovery or retention can have changed all its records.
@@ -370,7 +384,7 @@ class Comparison:
         return any(map(self._has_same_time, self.backup.evidence.entries))
 
     def _has_same_time(self, theirs: Entry) -> bool:
-        ours = self._evidence.get(theirs.path)
+        ours = self.evidence.get(theirs.path)
         mtime_ns = ours.mtime_ns if ours and ours.type == theirs.type == "file" else 0
         # Most archives keep only whole seconds.
         return mtime_ns > 0 and theirs.mtime_ns in {mtime_ns, mtime_ns - mtime_ns % 10**9}
@@ -405,7 +419,7 @@ class Comparison:
 
     def read_own_log(self, key: PartitionKey) -> Log:
         """Locate the readable records of a partition in the directory alone."""
-        return Log(self._evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
+        return Log(self.evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
 
     def _is_longer(self, key: PartitionKey) -> bool:
         """Does the backup's log end after the directory's?
@@ -424,20 +438,32 @@ class Comparison:
         This excludes a topic whose intact files only contradict other files of the directory. It
         may have been restored from an older backup, which :meth:`_is_longer` must be able to show.
         """
-        return collect_names(find_damaged_parts(select_faults(self.plan.findings), self.plan))
+        plan = self.plan
+        damaged = collect_names(find_damaged_parts(self._faults, plan))
+        if not plan.manifest.definitions:  # the startup check could not miss any log
+            logs = Counter(topic for (topic, _), it in plan.partitions.items() if it.log.segments)
+            damaged.update(
+                name for name, it in self._declared.items() if logs[name] < it.partitions
+            )
+        return damaged
+
+    @cached_property
+    def _faults(self) -> list[Finding]:
+        """Without a manifest, even intact logs of ``__consumer_offsets`` are in a broker's way."""
+        faults = select_faults(self.plan.findings)
+        is_lost = not self.plan.manifest.present
+        return [it for it in faults if not (is_lost and it.code == UNDEFINED_STORAGE)]
 
     def _has_lost_records(self, topic: str) -> bool:
         """Is the topic damaged, or has a rebuild given up offsets that the backup may have?"""
         keys = self.backup_partitions.get(topic, ())
-        # Without a valid manifest, the startup check does not miss the folder of a topic.
-        is_gone = topic in self._declared and not any(it in self.plan.partitions for it in keys)
-        is_damaged = topic in self._damaged_topics or is_gone
-        return is_damaged or any(map(self.may_have_given_up_records, keys))
+        return topic in self._damaged_topics or any(map(self.may_have_given_up_records, keys))
 
     @cached_property
     def _declared(self) -> Mapping[str, TopicDefinition]:
-        """The directory's topics, also if only a salvage can read its manifest."""
-        return self.plan.manifest.by_name or read_declared_topics(self._evidence, self.plan) or {}
+        """The directory's topics, also if only a salvage can read or replace its manifest."""
+        declared = self.plan.manifest.by_name or read_declared_topics(self.evidence, self.plan)
+        return declared or self._substitutes
 
     def _compute_relation(self, topic: str) -> Relation:
         """Decide by lifecycle epochs, then by shared records, and last by groups and settings."""
@@ -464,6 +490,21 @@ class Comparison:
             return "other"
         # One partition with the same records shows a common beginning.
         return None if relations.isdisjoint({"diverged", "other"}) else "diverged"
+
+    def list_traced_topics(self) -> set[str]:
+        """Return the backup's topics of which a directory without a manifest still has a trace.
+
+        A deletion removes a topic's entry and its folder, and ends its groups.
+        """
+        plan = self.plan
+        is_current = plan.release.age not in {"older", "later"}
+        if not is_current or read_declared_topics(self.evidence, plan) is not None:
+            return set()
+        traces = {it.path for it in self.evidence.children("") if it.type == "directory"}
+        traces.update(plan.manifest.names_in_rejected_manifest)
+        if not self._are_groups_suspect:
+            traces.update(group.topic for group in plan.consumers.groups.values())
+        return traces.intersection(self.backup_partitions)
 
     def needs_confirmation(self, topic: str) -> bool:
         """Would the backup fill a loss, if the operator said that its topic is the same?"""
@@ -499,7 +540,7 @@ class Comparison:
     @cached_property
     def _are_groups_suspect(self) -> bool:
         """Do the directory's own files show that ``__consumer_offsets`` may lack records?"""
-        suspects = collect_suspects(select_faults(self.plan.findings), self.plan)
+        suspects = collect_suspects(self._faults, self.plan)
         return layout.INTERNAL_TOPIC in collect_names(suspects)
 
     def was_deleted_since(self, topic: str) -> bool:
@@ -562,7 +603,7 @@ class Comparison:
         """Do the checksums that lost records have left behind confirm the backup's records?"""
         scans = self.backup.plan.partitions[key].log.segments
         names = (layout.segment_checksums(key[1], it.segment.base) for it in scans)
-        if not any(self._evidence.get(layout.topic_file(key[0], name)) for name in names):
+        if not any(self.evidence.get(layout.topic_file(key[0], name)) for name in names):
             return False
         theirs = self.backup.read_log(key)
         copies = check_copies(self.read_own_log(key), theirs.segments, theirs.trusted_extents)
@@ -586,7 +627,7 @@ class Comparison:
         start = max(size - _LAST_BYTES, 0)
         with (
             suppress(OSError),
-            self._evidence.open(one[base].path) as first,
+            self.evidence.open(one[base].path) as first,
             self.backup.evidence.open(two[base].path) as second,
         ):
             data = first.pread(size - start, start)
@@ -628,7 +669,7 @@ class Comparison:
         )
 
     def _begins_with_rescued_segment(self, log: CheckedLog) -> bool:
-        return is_read_from_rescued_file(self._evidence, log.segments[0].segment.path)
+        return is_read_from_rescued_file(self.evidence, log.segments[0].segment.path)
 
     def may_be_recreated_unnoticed(self, topic: str) -> bool:
         """Does neither a record nor a group show that the topic has existed since the backup?

@@ -27,9 +27,11 @@ from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_commits import epoch_of_commit
+from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.policies import read_raw_manifest_entries
 from inspect_db.salvage.backups.superseded import begins_after
 from inspect_db.salvage.metadata import definitions
 
@@ -63,7 +65,8 @@ def find_newer_definitions(
         for comparison in sort_newest_first(comparisons)
         if not may_fail_checksum(comparison.backup.plan.findings, layout.MANIFEST)
     ]
-    for topic in sorted({*partition_counts, *own_definitions} - {layout.INTERNAL_TOPIC}):
+    traced = (topic for it in comparisons for topic in it.list_traced_topics())
+    for topic in sorted({*partition_counts, *own_definitions, *traced} - {layout.INTERNAL_TOPIC}):
         candidates = [
             comparison
             for comparison in with_intact_manifest
@@ -83,8 +86,20 @@ def find_newer_definitions(
             best = _pick_substitute(candidates, topic)
         if best is not None:
             definition = best.plan.manifest.by_name[topic]
+            if topic not in own_definitions and topic not in plan.topics.topics:
+                definition = _add_truncations(definition, comparisons[0].evidence)
             count = max(definition.partitions, partition_counts.get(topic, 0))
             yield topic, BackupDefinition(replace(definition, partitions=count), best)
+
+
+def _add_truncations(definition: TopicDefinition, evidence: Evidence) -> TopicDefinition:
+    """Without the topic's files, only the damaged manifest shows a truncation since the backup."""
+    entries, _ = read_raw_manifest_entries(evidence)
+    epoch = entries.get(definition.name, {}).get("lifecycle_epoch")
+    if not isinstance(epoch, int) or epoch <= definition.lifecycle_epoch:
+        return definition
+    revision = definition.revision + epoch - definition.lifecycle_epoch  # each one raises it
+    return replace(definition, lifecycle_epoch=epoch, revision=revision)
 
 
 def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Backup | None:

@@ -31,7 +31,7 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
-from inspect_db.salvage.backups.policies import read_raw_manifest_entries
+from inspect_db.salvage.backups.policies import read_surviving_entries
 from inspect_db.salvage.backups.superseded import begins_after
 from inspect_db.salvage.metadata import definitions
 
@@ -94,8 +94,7 @@ def find_newer_definitions(
 
 def _add_truncations(definition: TopicDefinition, evidence: Evidence) -> TopicDefinition:
     """Without the topic's files, only the damaged manifest shows a truncation since the backup."""
-    entries, _ = read_raw_manifest_entries(evidence)
-    epoch = entries.get(definition.name, {}).get("lifecycle_epoch")
+    epoch = read_surviving_entries(evidence).get(definition.name, {}).get("lifecycle_epoch")
     if not isinstance(epoch, int) or epoch <= definition.lifecycle_epoch:
         return definition
     revision = definition.revision + epoch - definition.lifecycle_epoch  # each one raises it

@@ -4,6 +4,8 @@ The salvage and the bootstrap plan compare them with the policies that a restore
 warn if a topic would admit more clients or lose its compaction.
 """
 
+import json
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +27,7 @@ from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.metadata.definitions import read_declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20
+_BEFORE_ENTRY: Final = re.compile(r'(?=\{\s*"name"\s*:)')
 #: The policy of a topic with only a compaction marker, which shows neither who had access, nor
 #: whether retention applied too.
 _COMPACTED: Final = Policy(cleanup_policy="delete,compact")
@@ -96,6 +99,21 @@ def read_raw_manifest_entries(evidence: Evidence) -> tuple[dict[str, dict[str, A
     return {it["name"]: it for it in objects if isinstance(it.get("name"), str)}, end < len(data)
 
 
+def read_surviving_entries(evidence: Evidence) -> dict[str, dict[str, Any]]:
+    """The entries that are whole, even if the manifest is no longer JSON. They define no topic."""
+    entries, _ = read_raw_manifest_entries(evidence)
+    if entries:
+        return entries
+    with suppress(UnreadableError):
+        text = evidence.read(layout.MANIFEST, _MANIFEST_BYTES).decode(errors="replace")
+        for part in _BEFORE_ENTRY.split(text)[1:]:
+            with suppress(ValueError, RecursionError):
+                entry, _ = json.JSONDecoder().raw_decode(part)
+                if isinstance(name := entry["name"], str) and layout.is_topic_name(name):
+                    entries[name] = entry
+    return entries
+
+
 def salvage_policy(entry: Mapping[str, Any]) -> Policy:
     """The fields of a policy that are still valid in an entry of a damaged manifest."""
     raw_policy = entry.get("policy")
@@ -115,7 +133,7 @@ def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     """Return the policies that a manifest still shows, even if it is damaged."""
     if (declared := read_declared_topics(evidence, plan)) is not None:
         return access_risks.policies_by_topic(declared.values())
-    entries, _ = read_raw_manifest_entries(evidence)
+    entries = read_surviving_entries(evidence)
     return {name: _suspect_compaction(entry) for name, entry in entries.items()}
 
 

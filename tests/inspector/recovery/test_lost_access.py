@@ -255,3 +255,13 @@ def test_a_flipped_bit_does_not_hide_a_compaction_that_a_backup_lacks(logs, tmp_
     edit(logs, old, new)
     report = salvage_with_report(str(logs), str(tmp_path / "saved"), fill_from=[str(backup)])
     assert kinds(report) == ["lost_compaction"]
+
+
+def test_an_entry_after_zeros_in_the_manifest_warns_of_wider_expectations(logs, tmp_path, capsys):
+    path, kept = logs / layout.MANIFEST, tmp_path / "kept.json"
+    path.write_bytes(bytes(60) + path.read_bytes()[60:])
+    kept.write_text(json.dumps({"topics": [{"topic": "pay", "partitions": 1}]}))
+    run(["recover", str(logs), "-o", str(tmp_path / "new"), "--expect", str(kept)])
+    said = capsys.readouterr().out
+    assert 'ACCESS WIDENS: "pay" will admit clients that the old manifest denies' in said
+    assert 'COMPACTION IS LOST: retention will delete live keys of "pay"' in said

@@ -13,13 +13,11 @@ purpose.
 A topic whose settings are lost gets :func:`closed_policy` on every path, because the defaults would
 admit everyone, and let retention delete the values of a compacted topic. The kinds of risk are::
 
-    closed             the settings are lost, so the topic is closed until its owner alters it
-    wider_access       the new policy grants access that a source denies
-    unknown_settings   only a damaged manifest has the settings, and the operator has supplied none
-    lost_compaction    retention will delete keys that a source's ``compact`` policy keeps
-
-Only stored reports have ``open_by_expectations``: the settings were lost, and a generated file of
-expectations admitted everyone.
+    closed                 the settings are lost, so the topic is closed until its owner alters it
+    wider_access           the new policy grants access that a source denies
+    unknown_settings       only a damaged manifest has the settings, and the operator gave none
+    open_by_expectations   the stored settings are lost, and the operator's file admits everyone
+    lost_compaction        retention will delete keys that a source's ``compact`` policy keeps
 """
 
 from collections import defaultdict
@@ -120,6 +118,9 @@ def find_risks(
             topic_risks.append(Risk(topic, "wider_access", is_open, denying_sources))
         if topic in topics_without_settings and EXPECTATIONS not in source_policies:
             topic_risks.append(Risk(topic, "unknown_settings", is_open))
+        elif topic in topics_without_settings and is_open:
+            # The file can be older than an ACL that only the lost settings had.
+            topic_risks.append(Risk(topic, "open_by_expectations", is_open))
         if compacting_sources:
             topic_risks.append(Risk(topic, "lost_compaction", is_open, compacting_sources))
     return tuple(topic_risks)
@@ -130,13 +131,15 @@ def format_risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
     by_kind: defaultdict[Kind, list[Risk]] = defaultdict(list)
     for risk in topic_risks:
         by_kind[risk.kind].append(risk)
-    unknown = (*by_kind["unknown_settings"], *by_kind["open_by_expectations"])
-    if risks := [risk for risk in unknown if risk.open]:
+    if risks := [risk for risk in by_kind["unknown_settings"] if risk.open]:
         yield f"OPEN TO EVERYONE: {_format_topics(risks)}, whose settings are unknown"
     if risks := by_kind["wider_access"]:
         topics = _format_topics(risks)
         source = _format_sources(risks)
         yield f"ACCESS WIDENS: {topics} will admit clients that {source} denies"
+    if risks := by_kind["open_by_expectations"]:
+        topics = _format_topics(risks)
+        yield f"OPEN TO EVERYONE: {topics}, as {EXPECTATIONS} says. The stored settings are lost"
     if risks := [risk for risk in by_kind["unknown_settings"] if not risk.open]:
         topics = _format_topics(risks)
         yield f"CHECK WHO HAS ACCESS: the settings of {topics} come from a damaged manifest"

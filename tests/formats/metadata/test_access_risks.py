@@ -59,6 +59,14 @@ def test_the_first_lines_name_five_topics_and_count_the_rest():
     ]
 
 
+def test_a_file_that_opens_a_topic_with_lost_settings_is_named():
+    policies = {"pay": Policy(), "tax": Policy(auth_policy="acl", read_acl=("ann",))}
+    risks = access_risks.find_risks(policies, {access_risks.EXPECTATIONS: policies}, policies)
+    assert list(access_risks.format_risk_warnings(risks)) == [
+        'OPEN TO EVERYONE: "pay", as the file of expectations says. The stored settings are lost'
+    ]
+
+
 def test_entries_of_a_file_may_repeat_but_not_contradict_each_other():
     def decode(**members):
         return expectations.decode(json.dumps(members).encode())

@@ -107,7 +107,12 @@ def consent_is_asked_only_for_a_loss(scenario, outcome, operator):
     is_harmless = all(it.harmless for it in scenario.accidents) and not scenario.changes
     has_all = scenario.ledger.records.keys() <= outcome.offsets.keys()
     has_settings = scenario.traces.has_manifest()
-    if is_harmless and has_all and has_settings and not is_about_retention(scenario, text):
+    if not (is_harmless and has_all and has_settings) or is_about_retention(scenario, text):
+        return
+    # Such a backup shares no record with the directory, so it could as well be the right history.
+    details = [detail for it in missing for detail in it["details"]]
+    is_about_backups = details and all(it.startswith(f"{operator.work}/backup") for it in details)
+    if not KeptOffsets.UNRELATED_BACKUP.applies(scenario.earlier and is_about_backups):
         yield f"the repair demands --accept-loss, although nothing is lost: {text[:600]}"
 
 

@@ -11,8 +11,10 @@ others since. A single differing record may be damage, so it neither rejects nor
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from cursus.replay.plan import Plan
+from inspect_db.check.foreign_journal import Rejection
 from inspect_db.salvage.commits.credibility import weigh_clues
 from inspect_db.salvage.commits.journal_facts import JournalFacts
 from inspect_db.salvage.commits.lost_ranges import LostRanges
@@ -20,6 +22,8 @@ from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.metadata.transactions import Commit, Journal
 from inspect_db.salvage.reading.log import Log
+
+_FOREIGN: Final = "it is from another history"
 
 
 class JournalWitness:
@@ -41,12 +45,12 @@ class JournalWitness:
             if (credibility := weigh_clues(clues)) in {"proven", "doubtful"}
         ]
 
-    def explain_rejection(self, faulty_logs: Sequence[Log]) -> str | None:
+    def explain_rejection(self, faulty_logs: Sequence[Log]) -> Rejection | None:
         """Say why nothing in the journal may be used, not even its states and consumer offsets."""
         if self._survey.comparison.is_foreign:
-            return "it is from another history: its records differ from those in the logs"
+            return Rejection(f"{_FOREIGN}: its records differ from those in the logs")
         if self._facts.has_aborted_a_commit:
-            return "it is from another history: it has aborted a transaction that the logs commit"
+            return Rejection(f"{_FOREIGN}: it has aborted a transaction that the logs commit")
         if self._facts.is_all_that_is_left:
             return None
         missing = [
@@ -63,18 +67,21 @@ class JournalWitness:
         # An earlier life explains a missing commit, but not a differing record beside it.
         suspicious = missing if self._survey.comparison.is_contradicted else unexplained
         if suspicious and not self._facts.shares_a_commit:
-            return "it may be from another history: the logs have none of its records"
+            # Or the journal is right, and these logs are from before its first commit.
+            topics = sorted({log.key[0] for log, _, _ in unexplained})
+            reason = "it may be from another history: the logs have none of its records"
+            return Rejection(reason, tuple(topics))
         if any(
             it.is_in_life_by_files and weigh_clues(it) == "abandoned" for _, _, it in unexplained
         ):
-            return "it is from another history: it continues with other commits than the logs"
+            return Rejection(f"{_FOREIGN}: it continues with other commits than the logs")
         traceless = [
             (log, part)
             for log, part, clues in unexplained
             if clues.is_in_life_by_journal and not clues.has_trace
         ]
         if self._facts.has_recovered_commit(traceless):
-            return "it is from before a recovery, which has already restored its records"
+            return Rejection("it is from before a recovery, which has already restored its records")
         return None
 
     @property

@@ -17,6 +17,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects
 from inspect_db.check import classification
 from inspect_db.check.classification import FindingsByKind
+from inspect_db.check.foreign_journal import list_doubted_topics
 from inspect_db.salvage.backups import offset_limits
 from inspect_db.salvage.backups.comparison import Comparison
 
@@ -87,7 +88,9 @@ def find_staleness(
     affects_any_log = bool(has_mixed_ages or short_logs) and (
         is_journal_stale or was_running or _count_stale_topics(stale, by_kind, plan) > 1
     )
-    topics = stale.union(_find_topics_with_old_layout(evidence, plan))
+    topics = stale.union(
+        _find_topics_with_old_layout(evidence, plan), list_doubted_topics(plan.findings)
+    )
     topics.difference_update(plan.topics.undeclared)
     only_lacks_journal = (
         was_running

@@ -216,6 +216,20 @@ def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_pat
     assert document["remedy"] == "rebuild"
 
 
+def test_logs_without_any_commit_of_the_journal_may_be_older_copies(logs, tmp_path):
+    with run_teller(logs) as teller:
+        teller.publish("debits", ["before"])
+        teller.publish("audit", ["whole"])
+    shutil.copytree(logs / "debits", tmp_path / "debits")
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="lost1 lost2")
+    shutil.rmtree(logs / "debits")
+    shutil.copytree(tmp_path / "debits", logs / "debits")
+    document = verdict_document(logs)
+    assert "may be from another history" in document["incidents"][0]["text"]
+    assert figures(document) == {("debits", "possibly_missing"): ("unknown", None)}
+
+
 def test_a_commit_after_the_recovery_does_not_make_the_earlier_journal_true(logs, tmp_path):
     with run_teller(tmp_path / "earlier") as teller:
         teller.transfer(range(3))

@@ -125,6 +125,10 @@ class SegmentWriter:
         has_sound_index = layout.index_of_log(ref.path) not in self._paths_with_findings
         if not has_sound_index or (index := _read_index(segment.original)) is None:
             return None
+        with open_checksums(evidence, ref) as checksums:
+            # An interrupted compaction has packed them, but has not replaced the log.
+            if checksums is not None and checksums.is_packed and not ref.gaps_allowed:
+                return None
         copy_file(evidence, ref.path, path, ref.size)
         if self._checksums and segment.extents["checked"].any():
             # A new record must not meet the slot of a lost one.

@@ -55,7 +55,7 @@ from cursus.replay import release
 from cursus.replay.batches import Batch
 from cursus.replay.changed_records import check_batch, open_checksums
 from cursus.replay.interfaces import Evidence, PlainSpan, RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.losses import is_unwritten_tail
+from cursus.replay.losses import is_unsynced_tail, is_unwritten_tail
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage.reading.extents import (
@@ -178,6 +178,10 @@ class Segment:
                         self._examine_holes(Window(source, ref.size))
                 except (FormatError, ShortReadError) as error:
                     raise _changed_file_error(ref) from error
+        is_unsynced = startup_scan is not None and any(map(is_unsynced_tail, startup_scan.findings))
+        if is_unsynced and self.scan.end == "damaged":
+            # Only the other files show that this is an interrupted append.
+            self.scan = replace(self.scan, end="torn")
         if self.scan.findings:
             self._doubt_offsets(hwm)
             self._trust_checked_records()

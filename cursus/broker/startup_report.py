@@ -90,12 +90,7 @@ def _can_follow_from_crash(item: Finding, plan: Plan) -> bool:
     if item.code == "index_without_log":
         partition = plan.partitions.get((name.topic or "", name.partition or 0))
         if partition is not None and partition.is_opened_by_broker and name.base is not None:
-            # The broker was beginning a segment at the end of the log, which may have grown since.
-            # At any other offset, the index can be all that is left of a segment.
-            log = partition.log
-            return name.base == log.next_offset or any(
-                scan.segment.base < name.base < scan.expected_next for scan in log.segments
-            )
+            return partition.may_have_begun_segment(name.base)
     return item.code in codes_with(Trait.CRASH_LEAVES)
 
 

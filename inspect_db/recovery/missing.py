@@ -77,7 +77,8 @@ def list_missing_after_rebuild(
         )
         yield Missing("old_settings", count, text, tuple(topics_with_old_settings))
     yield from _list_repeating_groups(rebuild.groups, logs)
-    yield from _list_unverified_groups(report)
+    if report.groups_missing:  # a doubt about offsets, such as a torn journal, hides no group
+        yield from _list_unverified_groups(report)
 
 
 def _list_lost_offsets(logs: Sequence[LogPlan], groups: Sequence[GroupPlan]) -> Iterator[Missing]:

@@ -78,7 +78,8 @@ PARTS = (
     ),
     Part(
         "crash/rebuild",
-        "pytest tests/campaigns/crash/test_rebuild.py",
+        "pytest tests/campaigns/crash/test_rebuild.py "
+        "tests/campaigns/crash/test_rebuild_after_crash.py",
         full="--full-size -n {jobs}",
         sample="-n 0",  # a fixed sample of the operations
     ),

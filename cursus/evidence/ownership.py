@@ -83,6 +83,8 @@ def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
     device = os.lstat(evidence.log_dir).st_dev
     # Include the names that could be read from a damaged manifest.
     declared_topics = {*plan.manifest.by_name, *plan.manifest.names_in_rejected_manifest}
+    if not plan.manifest.definitions and plan.release.age != "older":
+        declared_topics.update(_list_folders_without_logs(evidence))
     numbered_segments = _find_numbered_segments(plan)
 
     def visit(entry: Entry, before_rename: Entry) -> None:
@@ -127,6 +129,25 @@ def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
         if not _is_replace_marker(evidence, entry, declared_topics):
             visit(entry, entry)
     return owners
+
+
+def _list_folders_without_logs(evidence: Evidence) -> Iterator[str]:
+    """Yield what may remain of topics that have lost their logs, and that no manifest can declare.
+
+    Beside a broker's consumer offsets, the names of the remaining files are proof enough.
+    """
+    if not evidence.children(layout.INTERNAL_TOPIC):
+        return
+    for folder in evidence.children(""):
+        is_topic = folder.kind is FileKind.TOPIC_DIRECTORY and folder.path != layout.GUARD
+        children = evidence.children(folder.path)
+        if is_topic and not _is_ignored(folder) and all(map(_is_side_file, children)):
+            yield folder.path
+
+
+def _is_side_file(entry: Entry) -> bool:
+    is_of_topic = entry.partition is not None or entry.kind is FileKind.LIFECYCLE_EPOCH
+    return is_of_topic and entry.kind not in _LOG_KINDS | _AMBIGUOUS_KINDS
 
 
 def _find_numbered_segments(plan: Plan) -> set[str]:
@@ -198,7 +219,7 @@ def _is_ours(
     children = evidence.children(entry.path)
     has_topic_file_names = any(
         child.base is not None
-        or child.kind is FileKind.LIFECYCLE_EPOCH
+        or child.kind in {FileKind.LIFECYCLE_EPOCH, FileKind.HWM}
         or child.path in numbered_segments
         for child in children
     )

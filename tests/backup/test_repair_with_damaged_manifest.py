@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 from support.repairs import (
+    assert_refused,
     here,
     made,
     make_value,
     open_storage,
+    overwrite,
     repair,
     send,
 )
@@ -24,6 +26,9 @@ ACCEPT = "--log-dir log --execute --accept-loss"
 MANIFESTS = {
     "byte order mark": lambda: MANIFEST.write_text(MANIFEST.read_text(), "utf-8-sig"),
     "utf-16": lambda: MANIFEST.write_text(MANIFEST.read_text(), "utf-16"),
+    "field": lambda: MANIFEST.write_text(MANIFEST.read_text().replace("auth_", "cuth_", 1)),
+    "zeros": lambda: overwrite(MANIFEST, 100, bytes(200)),
+    "deleted": MANIFEST.unlink,
 }
 LOSSES = {
     "folder": lambda: shutil.rmtree(ORDERS),
@@ -74,7 +79,9 @@ def test_a_manifest_in_another_encoding_needs_no_copy(manifest):
     assert_one_repair_leaves([])
 
 
-@pytest.mark.parametrize(("manifest", "loss"), [("byte order mark", "folder")])
+@pytest.mark.parametrize(
+    ("manifest", "loss"), [("byte order mark", "folder"), ("field", "folder"), ("zeros", "files")]
+)
 @pytest.mark.parametrize("is_backed_up", [True, False])
 def test_records_from_before_a_truncation_stay_out(manifest, loss, is_backed_up):
     with open_storage() as storage:
@@ -89,7 +96,7 @@ def test_records_from_before_a_truncation_stay_out(manifest, loss, is_backed_up)
         assert_one_repair_leaves([], "--from before")
 
 
-@pytest.mark.parametrize("manifest", ["byte order mark"])
+@pytest.mark.parametrize("manifest", ["byte order mark", "field", "zeros", "deleted"])
 def test_records_of_a_deleted_topic_stay_out_of_its_successor(manifest):
     with open_storage() as storage:
         storage.delete_topic("orders")
@@ -97,3 +104,28 @@ def test_records_of_a_deleted_topic_stay_out_of_its_successor(manifest):
         send(storage, range(30, 35))
     damage(manifest, "segments")
     assert_one_repair_leaves([], "--from fresh")
+
+
+def test_a_deleted_topic_does_not_come_back():
+    with open_storage() as storage:
+        storage.delete_topic("orders")
+        storage.create_topic("news", {"partitions": 1})
+    back_up("log", "later")
+    MANIFESTS["zeros"]()
+    status, said = repair(f"{ACCEPT} --from fresh --from later")
+    assert (status, ORDERS.exists()) == (0, False), said
+
+
+def test_the_checkpoint_of_an_undeclared_topic_does_not_stop_a_repair():
+    Path("log/news").mkdir()
+    shutil.copy(ORDERS / layout.hwm_file_name(0), "log/news")
+    LOSSES["segments"]()
+    status, said = repair(f"{ACCEPT} --from fresh")
+    assert (status, list_orders()) == (0, list(range(30))), said
+
+
+def test_a_foreign_folder_still_stops_a_repair():
+    Path("log/photos").mkdir()
+    Path("log/photos/cat.jpg").write_text("cat")
+    damage("zeros", "segments")
+    assert_refused("photos is not recognised", f"{ACCEPT} --from fresh")

@@ -12,6 +12,7 @@ from contextlib import closing
 
 from campaigns.incidents.exemptions import KeptOffsets
 from campaigns.incidents.stores import is_checked
+from cursus.formats.record import decode
 
 _RETENTION = "retention deletes records that these groups have not read"
 
@@ -36,6 +37,9 @@ def no_record_moves(scenario, outcome, operator, counts):
     old = {}
     for ledger in (*(it.ledger for it in scenario.days.stops), scenario.older, scenario.ledger):
         old |= ledger.records
+    if scenario.restart:  # it has finished a commit after the gap, and chosen those offsets
+        written = scenario.restart.finished_records
+        old |= {it: decode(scenario.frames[it.value][4:]).offset for it in written}
     known = old.keys() & outcome.offsets.keys()
     counts["surviving records whose offset was compared"] += len(known)
     moved = {it for it in known if outcome.offsets[it] != old[it]}

@@ -137,6 +137,8 @@ class Restart:
         self.whole_gaps = self.proven - self.partly_reused
         #: The records that were acknowledged after the start.
         self.new_records = []
+        #: The records of an unfinished commit that the start has written from the journal.
+        self.finished_records = []
 
     @property
     def reuses_offsets(self):
@@ -306,6 +308,7 @@ class RestartScenario(FaultScenario):
         steps = list(list_work(app))
         damaged = traces.Traces(self.files, self.ledger)
         lost = damaged.find_lost()
+        restart.finished_records = [it for it in damaged.absent() if damaged.is_due(it)]
         for step in steps[: self.rng.choice([0, 4, len(steps) // 3, len(steps)])]:
             with tolerate_explained_errors(self.ledger.records.keys() - lost, lost):
                 step()

@@ -111,7 +111,7 @@ def find_risks(
         compacting_sources = tuple(
             name for name, old_policy in source_policies.items() if _loses_keys(policy, old_policy)
         )
-        if topic in topics_without_settings and is_closed(policy):
+        if is_closed(policy) and (topic in topics_without_settings or compacting_sources):
             topic_risks.append(Risk(topic, "closed", is_open, compacting_sources))
             continue
         if denying_sources:

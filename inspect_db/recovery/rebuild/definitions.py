@@ -57,6 +57,9 @@ def choose_topics(
     by_name, renewed = {}, []
     for name in sorted(names):
         topic = _define(name, known.get(name), given.get(name) or inferred.get(name))
+        if name in directory.topics_with_lost_compaction and name not in given:
+            # Under its old settings, retention would delete the live keys.
+            topic = replace(topic, policy=access_risks.closed_policy(), revision=topic.revision + 1)
         if name in with_snapshots and name in given and not topic.event_sourcing:
             raise Failure(f"{name} holds events; set event_sourcing in the file of --expect")
         _require_partitions(directory, topic, used_counts.get(name, 0), settings)

@@ -21,8 +21,9 @@ from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import Policy
 from cursus.formats.recovery.salvage_report import Report
-from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
+from inspect_db.check import classification
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.metadata.definitions import read_declared_topics
 
@@ -51,16 +52,30 @@ def collect_by_source(
         it.backup.label: _read_policies(it.backup.evidence, it.backup.plan) for it in comparisons
     }
     # If the settings of a topic are lost, only its markers show that it was compacted.
-    topics_with_marker = {
-        it.topic for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER
+    compacted = {
+        it.topic: _COMPACTED for it in list_unexplained_markers(evidence, plan) if it.topic
     }
-    undeclared = topics_with_marker.difference(read_declared_topics(evidence, plan) or ())
-    compacted = {topic: _COMPACTED for topic in undeclared if topic}
     return {
         "the old manifest": _read_policies(evidence, plan),
         **backup_policies,
         "the old broker": compacted,
     }
+
+
+def list_unexplained_markers(evidence: Evidence, plan: Plan) -> list[Entry]:
+    """Return the markers of compaction in the topics whose own settings are lost or outdated."""
+    is_outdated = classification.is_manifest_outdated(classification.classify_findings(plan))
+    declared = () if is_outdated else read_declared_topics(evidence, plan) or ()
+    # A rebuild also puts a marker beside a long range of lost offsets.
+    rebuilt = {
+        key
+        for key, it in plan.partitions.items()
+        if it.log.lost_offsets and not it.log.was_compacted
+    }
+    markers = (it for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER)
+    return [
+        it for it in markers if it.topic not in declared and (it.topic, it.partition) not in rebuilt
+    ]
 
 
 def add_access_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:

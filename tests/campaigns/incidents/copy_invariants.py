@@ -100,11 +100,21 @@ def _lost_settings(scenario, definitions):
     kept = list(map(_settings, definitions))
     last = definitions_in(scenario.days.stops[-1].files[MANIFEST][0])
     needless = {"trial", *scenario.emptied, *(it["name"] for it in last if _settings(it) in kept)}
+    closed = {it["name"] for it in definitions if _is_closed(it["policy"])}
+    compacted = {it["name"] for it in last if it["policy"]["cleanup_policy"] == "compact"}
     for files in scenario.backups:
-        items = definitions_in(files[MANIFEST][0])
-        yield from (
-            it["name"] for it in items if it["name"] not in needless and _settings(it) not in kept
-        )
+        for it in definitions_in(files[MANIFEST][0]):
+            # Settings from before the compaction would let retention delete live keys.
+            is_unsafe = (
+                it["name"] in closed & compacted and it["policy"]["cleanup_policy"] == "delete"
+            )
+            if not (it["name"] in needless or is_unsafe or _settings(it) in kept):
+                yield it["name"]
+
+
+def _is_closed(policy):
+    admits_nobody = policy["auth_policy"] == "acl" and not policy.get("read_acl")
+    return admits_nobody and policy.get("retention_hours", 0) > 50 * 365 * 24
 
 
 def _lost_groups(scenario, groups):

@@ -67,7 +67,7 @@ class KeptOffsets(Exemption):
     REUSED_BEFORE = "an old offset names another record, because a broker had reused it before"
     BEFORE_A_TRUNCATION = "offsets name other records, because the files predate a truncation"
     UNREAD_EXPIRES = "a whole repair needs consent, because unread records are due to expire"
-    UNRELATED_BACKUP = "a whole repair needs consent, because a backup predates a translation"
+    UNRELATED_BACKUP = "a whole repair needs consent, because a backup may be the right history"
     STILL_OLDER = "the verdict is not clean beside a newer copy, after a repair in place"
     BACKUP_DIFFERS = "the verdict is not clean beside a backup with other records or bytes"
 

@@ -113,10 +113,11 @@ def consent_is_asked_only_for_a_loss(scenario, outcome, operator):
     has_settings = scenario.traces.has_manifest()
     if not (is_harmless and has_all and has_settings) or is_about_retention(scenario, text):
         return
-    # Such a backup shares no record with the directory, so it could as well be the right history.
+    # After a translation or a deletion, a backup shares no record with the directory's topic.
+    is_unrelated = scenario.earlier or scenario.emptied
     details = [detail for it in missing for detail in it["details"]]
     is_about_backups = details and all(it.startswith(f"{operator.work}/backup") for it in details)
-    if not KeptOffsets.UNRELATED_BACKUP.applies(scenario.earlier and is_about_backups):
+    if not KeptOffsets.UNRELATED_BACKUP.applies(is_unrelated and is_about_backups):
         yield f"the repair demands --accept-loss, although nothing is lost: {text[:600]}"
 
 

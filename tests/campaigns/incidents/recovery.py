@@ -422,6 +422,8 @@ def resume_application(logs: Path, ledger) -> Outcome:
         ends = {where: app.storage.partition(*where).hwm for where in places}
         definitions, groups = definitions_in((logs / MANIFEST).read_bytes()), {*app.storage.groups}
         app.set_up()
+        # A broker does this when it starts, but the embedded engine does not.
+        app.storage.run(app.storage.inner.lifecycle.grow_groups(GROUPS))
         snapshots = {}
         for key in AGGREGATES:
             if found := app.aggregate(key)[1].snapshot(key.encode()):

@@ -257,7 +257,8 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.restored_versions = order.versions
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
-    loss.loss_signs = tuple(salvaged.list_loss_signs(directory.harmless_problems))
+    rebuilt = directory.discount_crash(log, salvaged) if directory.keeps_offsets else salvaged
+    loss.loss_signs = tuple(rebuilt.list_loss_signs(directory.harmless_problems))
     loss.fill_refusals = salvaged.fill_refusals
     loss.overtaken_aggregates = log.overtaken_aggregates
     loss.refilled_gaps = list(_list_refilled_gaps(log, directory.earlier_reads))

@@ -6,6 +6,7 @@
 
 import errno
 import os
+import shlex
 import subprocess
 import time
 from contextlib import contextmanager
@@ -128,7 +129,7 @@ def without_child():
 def repair(words=WHOLE):
     """Return the exit code, and the output on one line with relative paths."""
     with without_child():
-        result = CliRunner().invoke(main, ["repair", *words.split()], catch_exceptions=False)
+        result = CliRunner().invoke(main, ["repair", *shlex.split(words)], catch_exceptions=False)
     return result.exit_code, " ".join(result.output.split()).replace(f"{os.getcwd()}/", "")
 
 

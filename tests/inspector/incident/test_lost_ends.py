@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+from support.repairs import repair
 from support.ride_accidents import read_frames, restore_payments
 from support.rides import (
     ACTIVE,
@@ -99,17 +100,16 @@ def test_a_backup_with_half_of_a_damaged_end_does_not_fill_it(logs):
     assert (figure is NOTHING, is_complete) == (False, False)
 
 
-def test_the_verdict_says_that_a_recovery_will_warn_of_an_unfinished_record(logs, backup):
+def test_an_unfinished_record_is_no_loss_to_the_verdict_or_the_repair(logs, backup):
     zero(logs / FIRST, 3, 4)
     (logs / FIRST).with_suffix(".crc").unlink()  # or else a repair would do
     with (logs / ACTIVE).open("ab") as file:
         file.write((logs / SECOND).read_bytes()[:10])
     document = verdict_document(logs, backup)
     assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
-    assert [item["text"] for item in document["offers"]] == [
-        "`cursus repair` will warn that records may be missing. "
-        "The reason: rides partition 0 has 10 unreadable bytes."
-    ]
+    assert document["offers"] == []
+    status, said = repair(f"--log-dir '{logs}' --from '{backup}' --execute")
+    assert status == 0, said
 
 
 def test_a_salvage_doubts_all_logs_if_the_files_were_copied_from_a_running_broker(logs, history):

@@ -17,7 +17,7 @@ record::
 A record that differs between equal ones is usually damaged, and leaves the relation ``same``.
 Without a shared record, the topic's consumer groups decide, because a deletion or a truncation ends
 them all. If the directory has lost all records of a topic, its settings count too. Where no file
-decides, the operator can confirm that the topic is the same.
+decides, the operator can confirm that the topic is the same. Loss records prove nothing.
 
 A rebuild keeps the history. But ``__consumer_offsets`` cannot hold loss records, so after a loss of
 its end, that topic may be shorter than in the backup, or have new records at its old offsets.
@@ -531,6 +531,8 @@ class Comparison:
         # A lost end of the groups' log would hide a deletion, and a restore a different history.
         if self._are_groups_suspect or self._has_other_checksum_list:
             return False
+        if self._may_have_given_up_group_records:
+            return False
         ours = self.plan.consumers
         return any(
             ours.epochs.get(it.name, 0) >= it.epoch and ours.continues(it)
@@ -542,6 +544,12 @@ class Comparison:
         """Do the directory's own files show that ``__consumer_offsets`` may lack records?"""
         suspects = collect_suspects(self._faults, self.plan)
         return layout.INTERNAL_TOPIC in collect_names(suspects)
+
+    @cached_property
+    def _may_have_given_up_group_records(self) -> bool:
+        """Can a rebuild have hidden a loss in ``__consumer_offsets``? It looks like compaction."""
+        ours, theirs = map(_count_gone_group_records, (self.plan, self.backup.plan))
+        return ours > theirs and self.was_rebuilt_since
 
     def was_deleted_since(self, topic: str) -> bool:
         """Do the topic's groups show that it was deleted and recreated after the backup?
@@ -703,15 +711,19 @@ def _read_restore_history(evidence: Evidence) -> bytes:
     return b""
 
 
+def _count_gone_group_records(plan: Plan) -> int:
+    logs = (it.log for key, it in plan.partitions.items() if key[0] == layout.INTERNAL_TOPIC)
+    return sum(log.log_end - log.record_count for log in logs)
+
+
 def _was_emptied(log: CheckedLog) -> bool:
-    """Has the log no record, except those after the gap that a start or a rebuild has left?"""
+    """Has the log no record, except those after the gap that a start has left?"""
     if not log.record_count:
         return True
-    if log.lost_offsets and (loss := log.lost_offsets[0]).first <= log.log_start:
-        # The records after a lost start are old ones, and can be those of a recreated topic.
-        is_followed_by_loss = count_lost(log.lost_offsets, loss.last + 1, loss.last + 2) > 0
-        has_later_records = loss.last + 1 < log.log_end and not is_followed_by_loss
-        return not (loss.reason == "missing" and has_later_records)
+    # A rebuild removes what spoke against a backup, such as old events that it holds back, or a
+    # stale manifest. So its loss records may stand for those of a topic that was created again.
+    if log.lost_offsets:
+        return False
     # A broker closes an empty segment for no other reason, and compaction would leave a marker.
     first = log.segments[0].segment
     return not (first.size or first.gaps_allowed)

@@ -1,5 +1,7 @@
 """The updates go on after any repair, and drop no record that it has given up."""
 
+import shutil
+
 import pytest
 from support.repairs import overwrite, repair
 
@@ -61,6 +63,20 @@ def test_the_copy_keeps_its_earlier_state_if_nothing_can_put_it_back(shop, monke
     assert list_kept(shop) == [shop.copy.kept]
     assert (shop.copy.kept / "carts" / first.name).read_bytes() == records
     assert shop.restore() == shop.sent["orders"]
+
+
+def test_the_copy_keeps_a_topic_that_only_the_operator_can_confirm(shop, monkeypatch):
+    spare_processes(monkeypatch)
+    shop.stop()
+    shutil.rmtree(shop.logs / "carts")
+    stop_and_repair(shop, "--no-backups --accept-loss")
+    for _ in range(3):
+        shop.copy.update()
+    assert list_kept(shop) == [shop.copy.kept]
+    stop_and_repair(shop, f"--from {shop.copy.kept} --same-topic=carts")
+    with Client(shop.broker.address) as client:  # the first version is back
+        EventStore(client, "carts").append("ann", "coffee", version=2)
+    shop.copy.update()
 
 
 def test_a_copy_of_a_changed_record_follows_its_repair(shop, monkeypatch):

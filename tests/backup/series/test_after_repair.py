@@ -162,6 +162,40 @@ def test_a_backup_puts_back_a_start_that_was_given_up(nights, shop, is_suspect):
     assert nights.run(day=4, keep=1) == "good", nights.output
 
 
+def lose_first_events(shop):
+    """The rebuild holds back the events that are left, so the log has only loss records."""
+    shop.work()
+    while len(shop.segments("carts")) > 1:
+        shop.remove("carts", 0)
+
+
+@pytest.mark.parametrize(
+    ("accident", "options"),
+    [
+        (lose_first_events, "--from backups"),
+        (lose_first_events, "--no-backups"),
+        (lambda shop: shutil.rmtree(shop.log_dir / "carts"), "--no-backups"),
+    ],
+    ids=["refused", "start", "topic"],
+)
+def test_loss_records_do_not_prove_that_a_backup_has_the_same_topic(
+    nights, shop, accident, options
+):
+    backed_up = list(shop.ledger["carts"])
+    accident(shop)
+    give_up(options)
+    assert_clean(nights)
+    said = repair("--log-dir data --from backups --execute")[1]
+    assert ("NOTHING TO REPAIR" in said, "--same-topic=carts" in said) == (True, True), said
+    assert (nights.run(keep=1), nights.names()) == ("good", "2 series-2"), nights.output
+    assert nights.run(keep=1) == "good", nights.output
+    assert shop.read("carts") == []
+    kept = nights.folder / "series-2030-01-02T030000Z" / expand("1")
+    status, said = repair(f"--log-dir data --from {kept} --same-topic=carts --execute")
+    assert (status, shop.read("carts")) == (0, backed_up), said
+    assert nights.run(keep=1) == "good", nights.output
+
+
 def test_a_backup_of_another_history_gives_nothing(nights, shop):
     other = Application(copy(shop.log_dir, nights.root / "other"))
     other.day = 50

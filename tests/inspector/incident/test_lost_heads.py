@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 from support.operator_site import make_names
+from support.repairs import repair
 from support.tellers import run_teller
 
 from cursus import layout
@@ -23,6 +24,10 @@ def register(teller, subscription="debits", offset=1):
     teller.storage.register_group("booking", subscription, 1)
     if offset:
         teller.storage.commit_offsets("booking", "debits", {0: offset})
+
+
+def commit(teller):
+    teller.storage.commit_offsets("booking", "debits", {0: 2})
 
 
 def recreate(teller):
@@ -46,7 +51,7 @@ def cut_off_the_end_of_the_group(logs):
         shutil.copy(path, logs / layout.INTERNAL_TOPIC)
 
 
-def count_filled(logs, *, group=(), event=None, accident=None, same_topics=()):
+def count_filled(logs, *, group=(), event=None, accident=None, same_topics=(), rebuilt=False):
     """The backup has three debits. ``group`` are the arguments of a registration, or ``None``."""
     with run_teller(logs) as teller:
         teller.publish("debits", "abc")
@@ -64,6 +69,9 @@ def count_filled(logs, *, group=(), event=None, accident=None, same_topics=()):
     delete_closed_segments(logs, "debits")
     if accident:
         accident(logs)
+    if rebuilt:
+        status, said = repair(f"--log-dir {logs} --no-backups --execute --accept-loss")
+        assert status == 0, said
     report = salvage_with_report(
         str(logs),
         str(logs.with_name("saved")),
@@ -85,6 +93,29 @@ CASES = {
     "recreated and confirmed": (0, {"event": recreate, "same_topics": ["debits"]}),
     "truncated and confirmed": (0, {"group": None, "event": truncate, "same_topics": ["debits"]}),
     "damaged groups": (0, {"event": recreate, "accident": cut_off_the_end_of_the_group}),
+    "damaged groups without offsets": (
+        0,
+        {"group": ("debits", 0), "event": recreate, "accident": cut_off_the_end_of_the_group},
+    ),
+    "damaged groups, but confirmed": (
+        3,
+        {"event": commit, "accident": cut_off_the_end_of_the_group, "same_topics": ["debits"]},
+    ),
+    "lost groups, but confirmed": (
+        3,
+        {
+            "accident": lambda it: shutil.rmtree(it / layout.INTERNAL_TOPIC),
+            "same_topics": ["debits"],
+        },
+    ),
+    "older groups without offsets": (
+        0,
+        {
+            "group": ("debits", 0),
+            "event": recreate,
+            "accident": lambda it: put_back_groups(it, "older"),
+        },
+    ),
     "older groups": (0, {"event": recreate, "accident": lambda it: put_back_groups(it, "older")}),
 }
 
@@ -92,6 +123,11 @@ CASES = {
 @pytest.mark.parametrize(("expected", "history"), CASES.values(), ids=CASES)
 def test_a_backup_fills_only_the_topic_that_it_was_made_of(tmp_path, expected, history):
     assert count_filled(tmp_path / "logs", **history) == expected
+
+
+@pytest.mark.parametrize(("expected", "history"), CASES.values(), ids=CASES)
+def test_a_rebuild_neither_adds_a_proof_nor_removes_one(tmp_path, expected, history):
+    assert count_filled(tmp_path / "logs", rebuilt=True, **history) == expected
 
 
 def test_a_mistyped_confirmation_is_refused(tmp_path):

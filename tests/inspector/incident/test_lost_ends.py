@@ -1,6 +1,7 @@
 """The verdict and the salvage agree on whether a log may have lost more than its files show."""
 
 import os
+import shlex
 from pathlib import Path
 
 import pytest
@@ -108,7 +109,7 @@ def test_an_unfinished_record_is_no_loss_to_the_verdict_or_the_repair(logs, back
     document = verdict_document(logs, backup)
     assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
     assert document["offers"] == []
-    status, said = repair(f"--log-dir '{logs}' --from '{backup}' --execute")
+    status, said = repair(shlex.join(map(str, ["--log-dir", logs, "--from", backup, "--execute"])))
     assert status == 0, said
 
 

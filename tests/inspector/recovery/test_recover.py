@@ -158,11 +158,14 @@ def test_a_directory_is_translated_whatever_the_environment_says(
     assert (status, errors) == (3, "")
     assert said.startswith(
         "OFFSETS CHANGE, because the manifest is lost, and no copy has it.\n"
+        'OPEN TO EVERYONE: "carts", "orders", as the file of expectations says. '
+    )
+    assert (
         f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new\n"
         "Recovered 41 application records, 1 snapshot, 4 topics and 4 groups.\n"
         "The records at 3 offsets could not be recovered. Later records now have lower offsets.\n"
         "  orders partition 0, old offsets 10 to 12\n"
-    )
+    ) in said
     missing = json.loads((out / "new-report.json").read_bytes())["missing"]
     assert missing[0]["details"] == ["orders partition 0, old offsets 10 to 12"]
     assert "Producer sequence numbers and transaction epochs restart" in said

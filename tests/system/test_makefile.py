@@ -55,7 +55,7 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
         ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
         ("incidents JOBS=4", 8, "bank.campaign --first 100000 --count 300 --jobs 4)"),
         ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
-        ("crash", 3, "test_rebuild.py --full-size -n 2"),
+        ("crash", 3, "test_rebuild_after_crash.py --full-size -n 2"),
         ("crash FAULTS=0", 1, "--faults 0)"),
         ("simulate", 1, "--broker --from 1000 --seeds 10000 --jobs 2)"),
         ("simulate BANK=1 SEED=7", 1, "--bank --from 1000 --seeds 10000 --jobs 2 --seed 7)"),

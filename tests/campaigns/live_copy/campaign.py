@@ -224,8 +224,16 @@ class Seed:
             raise ExcusedError
         raise ViolationError(f"restore: {problem}")
 
+    def _replace_with_copy(self, log_dir):
+        """After a long pause, unread records are due to expire, which needs consent."""
+        words = ("replace", log_dir, "--with", self.backup)
+        status, text = self.run_command(*words)
+        if status and "retention deletes records that these groups have not read" in text:
+            return self.run_command(*words, "--accept-loss")
+        return status, text
+
     def _find_restore_problem(self, trial):
-        status, text = self.run_command("replace", trial.log_dir, "--with", self.backup)
+        status, text = self._replace_with_copy(trial.log_dir)
         if status:
             return f"replace says: {text}"
         if not trial.start():
@@ -392,7 +400,7 @@ class Seed:
         self.broker.stop()
         shutil.rmtree(self.logs)
         self.logs.mkdir()
-        status, text = self.run_command("replace", self.logs, "--with", self.backup)
+        status, text = self._replace_with_copy(self.logs)
         if status:
             self.fail_restore(f"replace says: {text}")
         self.note("REPAIRED by a restore of the copy to a blank disk")

@@ -142,7 +142,7 @@ def compare(tree: Tree, groups: set[str]) -> list[str]:
         return [
             f"{key} lacks records"
             for key, (_, _, records) in started.world.logs.items()
-            if key[0] != ASIDE and not records.items() <= rebuilt.world.logs[key][2].items()
+            if key[0] != ASIDE and not _has_all(rebuilt.world.logs[key][2], records)
         ]
     world, excused = started.world, [_DOUBT_ABOUT_THE_DAMAGED_RECORD]
     # Only the groups of a deleted topic would show it if the manifest had lost that topic.
@@ -157,6 +157,12 @@ def compare(tree: Tree, groups: set[str]) -> list[str]:
         lines.append(f"the topics are {rebuilt.definitions}, not {started.definitions}")
     lines += _list_differences(world, rebuilt.world, skipped)
     return [it for it in lines if not it.startswith(tuple(excused))]
+
+
+def _has_all(rebuilt: dict, started: dict) -> bool:
+    """If a log's end is in doubt, a rebuild finishes a decided commit after its jump."""
+    finished = [record for offset, record in rebuilt.items() if offset >= 10_000_000]
+    return all(rebuilt.get(offset) == it or it in finished for offset, it in started.items())
 
 
 def _has_unrecognisable_folder(tree: Tree, started: Start) -> bool:

@@ -10,7 +10,8 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.evidence.fs.files import open_file
-from cursus.formats.recovery.restore_history import MAX_BYTES, LostRange, decode_lost
+from cursus.formats.history import MAX_BYTES
+from cursus.formats.recovery.restore_history import LostRange, decode_lost
 from cursus.replay.plan import Plan
 
 

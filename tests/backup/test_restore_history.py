@@ -21,7 +21,7 @@ from cursus.backup import restore_line
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.evidence.fs.files import EvidenceFile
-from cursus.formats.recovery.restore_history import MAX_BYTES
+from cursus.formats.history import MAX_BYTES
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]  # fixtures

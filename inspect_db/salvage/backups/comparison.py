@@ -36,7 +36,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import is_verified, may_fail_checksum
-from cursus.formats import timestamps
+from cursus.formats import history, timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
@@ -292,7 +292,8 @@ class Comparison:
         Without groups, the content looks as if somebody had deleted each topic. But the empty logs
         of ``__consumer_offsets`` would then have kept their times.
         """
-        if not self.backup.is_of_series or self.evidence.get(layout.RESTORE_HISTORY):
+        was_installed = any(restore_history.decode(_read_restore_history(self.evidence)))
+        if not self.backup.is_of_series or was_installed:
             return False
         logs = [it for it in self.evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
         if not logs or any(it.mtime_ns < self.backup.changed_ns for it in logs):
@@ -707,7 +708,7 @@ def _read_restore_history(evidence: Evidence) -> bytes:
     """The file only informs, so an unreadable one counts as empty."""
     if evidence.get(layout.RESTORE_HISTORY):
         with suppress(OSError, UnreadableError):
-            return evidence.read(layout.RESTORE_HISTORY, restore_history.MAX_BYTES)
+            return evidence.read(layout.RESTORE_HISTORY, history.MAX_BYTES)
     return b""
 
 

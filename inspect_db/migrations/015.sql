@@ -1,4 +1,4 @@
--- adds: _listed_topics lost_offsets
+-- adds: _listed_topics lost_offsets operations
 -- adds: group_lives(grown_from) restores(kind) removals topics(snapshot_retention)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted

@@ -65,6 +65,7 @@ LEADING_COLUMNS: Final = {
     "impact": "topic partition measure records precision group_name",
     "way_out": "step text command",
     "incomplete_transactions": "transactional_id topic partition certainty surviving_offsets",
+    "operations": "at kind actor topic group_name description",
     "restores": "restored_at kind went_back_to source archive",
     "events": "at event who topic initialisation outcome",
     "later_consumer_records": "group_name type topic written_at current problem",

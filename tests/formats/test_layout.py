@@ -21,6 +21,7 @@ NAMES = [
     ("__topic_metadata.json.tmp", FileKind.TOPIC_MANIFEST_TEMP, T),
     ("__transaction_state.journal", FileKind.JOURNAL, A),
     ("__transaction_state.journal.compact-17", FileKind.JOURNAL_COMPACTION_TEMP, T),
+    ("restores+history.jsonl.compacting", FileKind.RESTORE_HISTORY_TEMP, T),
     ("__transaction_state.manifest", FileKind.JOURNAL_MANIFEST, D),
     (f"t/{LOG}", FileKind.SEGMENT_LOG, A),
     (f"t/partition_3_segment_{BASE}.index", FileKind.SEGMENT_INDEX, D),

@@ -52,8 +52,9 @@ COLUMNS_WITH_PATHS = (
     ("way_out", "text"),
     ("way_out", "command"),
     ("history_backups", "backup"),
-    ("restores", "source"),
-    ("restores", "archive"),
+    ("operations", "source"),
+    ("operations", "archive"),
+    ("operations", "details"),
     ("_backup_files", "backup"),
     ("_backup_files", "path"),
 )

@@ -1,5 +1,5 @@
 -- adds: _listed_topics lost_offsets operations
--- adds: group_lives(grown_from) restores(kind) removals topics(snapshot_retention)
+-- adds: group_lives(grown_from) removals topics(snapshot_retention)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length
@@ -16,6 +16,7 @@
 -- removes: replayed_revisions offset_snapshots offset_snapshot_items fenced_snapshots
 -- removes: epoch_conflicts revision_conflicts dropped_partitions offset_regressions producer_states
 -- removes: transaction_offsets open_transactions
+-- removes: restores(file_id position restored_at went_back_to source archive)
 -- removes: way_out_with_offsets(step text command owner without_it)
 
 -- A restore may have abandoned a record from a backup that no newer copy confirms. Like a record in
@@ -56,11 +57,16 @@ where (
     from build
 );
 
--- The time to which a restore went back came from file times, which an archive can have set to 1970.
+-- Restores become operations. The time to which one went back came from file times, which an archive
+-- can have set to 1970.
 create table if not exists restores (file_id, position, restored_at, went_back_to, source, archive);
-alter table restores add kind text;
-update restores set kind = iif(went_back_to is null, 'recovery', 'restore'),
-    went_back_to = iif(went_back_to between '2000' and restored_at, went_back_to, null);
+create table operations as
+select file_id, position, restored_at as at, source, archive,
+    iif(went_back_to is null, 'recovery', 'restore') as kind,
+    iif(went_back_to is null, 'Installed a recovery.', 'Installed a backup.') as description,
+    iif(went_back_to between '2000' and restored_at, went_back_to, null) as went_back_to
+from restores;
+insert into _unrecorded values ('operations', 'the operations other than restores');
 
 -- The table damage now has the corrupt records. Findings name only the first 1,000 of a file, and
 -- the checksum states of the records have the others. A schema before 12 has no such states.

@@ -11,5 +11,6 @@ select
     count(*) as entries
 from events
 where file_id > 0 -- not from a backup
+  and part is not null -- not an operation
 group by part
 order by newest

@@ -1,7 +1,8 @@
 """Write the table ``operations`` from the history in the log directory."""
 
 import json
-from typing import Any
+import math
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -10,48 +11,87 @@ from cursus.formats import history, timestamps
 from cursus.formats.history import Actor, Operation
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.restore_history import Restore
+from inspect_db.load.operation_text import describe_operation, describe_restore
 from inspect_db.load.writer import Row, Writer
+
+#: No writer nests values this deeply, and SQLite has a limit.
+_MAX_DEPTH: Final = 8
 
 
 def load_operations(writer: Writer, data: bytes) -> int:
     """Insert a row for each line that can be decoded, and return their number."""
-    rows = {position: _convert_restore(it) for position, it in restore_history.decode(data)}
-    rows |= {position: _convert_operation(it) for position, it in history.decode(data)}
-    place = {"file_id": layout.RESTORE_HISTORY}
-    writer.insert("operations", ({**place, "position": it, **rows[it]} for it in sorted(rows)))
+    rows = {position: _convert_operation(it) for position, it in history.decode(data)}
+    rows |= {position: _convert_restore(it) for position, it in restore_history.decode(data)}
+    writer.insert(
+        "operations",
+        (
+            {"file_id": layout.RESTORE_HISTORY, "position": it, "length": len(line), **rows[it]}
+            for it, line in history.split_lines(data)
+            if it in rows
+        ),
+    )
     return len(rows)
 
 
 def _convert_operation(operation: Operation) -> Row:
+    old, new, details = map(_clean, (operation.old, operation.new, operation.details))
+    paths = {name: (operation.details or {}).get(name) for name in ("source", "archive")}
     return {
         "at": timestamps.from_datetime(operation.at),
         "kind": operation.kind,
         "topic": operation.topic,
-        "partition": operation.partition,
+        "partition": _limit(operation.partition, bits=63),
         "group_name": operation.group,
-        "description": operation.kind,
-        "old_values": _to_json(operation.old),
-        "new_values": _to_json(operation.new),
-        "details": _to_json(operation.details),
-        "epoch": operation.epoch,
-        "revision": operation.revision,
+        "description": describe_operation(
+            structs.replace(operation, old=old, new=new, details=details)
+        ),
+        "old_values": _to_json(old),
+        "new_values": _to_json(new),
+        "details": _to_json(details),
+        "epoch": _limit(operation.epoch, bits=64),
+        "revision": _limit(operation.revision, bits=64),
+        **{name: path for name, path in paths.items() if isinstance(path, str)},
         **_convert_actor(operation.by),
     }
 
 
 def _convert_restore(restore: Restore) -> Row:
+    moved = _clean(getattr(restore, "moved_groups", None))
     return {
         "at": timestamps.from_datetime(restore.restored_at),
         "kind": restore.kind,
-        "description": restore.kind,
-        "details": _to_json({"source": restore.source, "archive": restore.archive}),
+        "description": describe_restore(restore),
+        "details": None if moved is None else _to_json({"moved_groups": moved}),
+        "went_back_to": restore.went_back_to and timestamps.from_datetime(restore.went_back_to),
+        "source": restore.source,
+        "archive": restore.archive,
         **_convert_actor(restore.by),
     }
 
 
 def _convert_actor(actor: Actor) -> Row:
-    account = f"{actor.sudo_user} as {actor.account}" if actor.sudo_user else actor.account
+    account = " as ".join(filter(None, (actor.sudo_user, actor.account)))
     return {"actor": actor.principal or account or actor.address, **structs.asdict(actor)}
+
+
+def _limit(number: int | None, *, bits: int) -> int | None:
+    return None if number is None or number >> bits else number
+
+
+def _clean(value: Any, depth: int = 0) -> Any:
+    """Replace what Python reads as JSON, but SQLite or DuckDB does not."""
+    match value:
+        case str():
+            return value.encode(errors="backslashreplace").decode()
+        case dict() if depth < _MAX_DEPTH:
+            return {_clean(name): _clean(it, depth + 1) for name, it in value.items()}
+        case list() if depth < _MAX_DEPTH:
+            return [_clean(it, depth + 1) for it in value]
+        case int() if abs(value) < 2**64:
+            return value
+        case float() if math.isfinite(value):
+            return value
+    return None
 
 
 def _to_json(values: dict[str, Any] | None) -> str | None:

@@ -39,7 +39,7 @@ def _split_names(names: str) -> frozenset[str]:
 #: The tables that are filled from the log directory. The next four sets group them by source: the
 #: manifest, the transaction journal, the internal topic, and the logs of any topic.
 _ALL_TABLES: Final = frozenset(schema_objects()) - _split_names(
-    "build findings finding_codes recovery_steps recovery_actions restores"
+    "build findings finding_codes recovery_steps recovery_actions operations restores"
 )
 _MANIFEST_TABLES: Final = _split_names("topics inventory orphan_directories orphan_contents")
 _JOURNAL_TABLES: Final = _split_names(

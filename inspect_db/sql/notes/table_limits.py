@@ -20,7 +20,7 @@ from typing import Any, Final, Self, cast
 
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection, read_sql_script
-from inspect_db.schema.coverage import coverage_of, has_backup_history, missing_evidence_message
+from inspect_db.schema.coverage import coverage_of, has_backup_history, select_if_covered
 from inspect_db.sql.catalogue import require_group_filter
 from inspect_db.sql.restores import Restore, describe_restores, list_restores
 from inspect_db.sql.scope import EVERYTHING, NameField, Scope
@@ -212,12 +212,7 @@ def _select(connection: SqlConnection, sql: str, scope: Scope, schema: str) -> l
     """Return the rows that the SQL of a limit selects in ``scope``."""
     sql = sql if scope.group is None else require_group_filter(sql)
     values = {key: value for key, value in asdict(scope).items() if key != "tests"}
-    try:
-        return list(connection.execute(sql.format(schema=schema), values))
-    except Exception as error:  # sqlite3 and apsw have no common error class
-        if missing_evidence_message(error) is None:
-            raise
-        return []  # every result from partial evidence has a note of its own
+    return select_if_covered(connection, sql.format(schema=schema), values)
 
 
 def _explain_missing_history(connection: SqlConnection, schema: str) -> str:

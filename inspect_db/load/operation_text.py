@@ -1,0 +1,89 @@
+"""Say in a sentence what an operation did, for ``operations.description``.
+
+The row names the topic, the group and the actor, so the sentence does not. Anybody can have edited
+the line, so no value is trusted to have its usual type.
+"""
+
+import json
+from collections.abc import Iterable
+from typing import Any, Final
+
+from cursus.console.display import shorten
+from cursus.console.terminal import format_quantity
+from cursus.formats.history import Operation
+from cursus.formats.recovery.restore_history import Restore
+
+_MAX_ITEMS: Final = 6
+_MAX_VALUE_LENGTH: Final = 80
+
+
+def describe_operation(operation: Operation) -> str:
+    """Return a sentence such as "Changed retention_hours from 168 to 1."."""
+    old, new, details = operation.old or {}, operation.new or {}, operation.details or {}
+    changes = [f"{_show(it)} from {_show(old.get(it))} to {_show(new.get(it))}" for it in old | new]
+    match operation.kind:
+        case "topic_created":
+            settings = (f"{_show(name)} = {_show(value)}" for name, value in new.items())
+            return f"Created the topic{_list(' with ', settings)}."
+        case "topic_changed":
+            return f"Changed{_list(' ', changes) or ' the topic'}."
+        case "topic_truncated":
+            return f"Truncated the topic{_describe_removed(details)}."
+        case "topic_deleted":
+            return f"Deleted the topic{_describe_removed(details)}."
+        case "group_deleted":
+            offsets = (f"{_show(offset)} in partition {_show(it)}" for it, offset in old.items())
+            return f"Deleted the group{_list(', which stood at ', offsets)}."
+        case "offsets_reset" | "group_moved":
+            return f"Moved{_list(' ', (f'partition {it}' for it in changes)) or ' no offset'}."
+        case "repair":
+            counts = (_count(details.get(f"{noun}s"), noun) for noun in ("record", "file"))
+            return f"Repaired{_list(' ', filter(None, counts)) or ' the directory'}."
+        case "records_kept":
+            return f"Kept {_count(details.get('records'), 'corrupt record') or 'corrupt records'}."
+        case "orphan_archived":
+            return "Moved the orphaned directory to an archive."
+        case "forgotten":
+            return "The history was full, and has dropped operations up to this time."
+
+
+def describe_restore(restore: Restore) -> str:
+    """Return the sentence of a restore, a rebuild or a recovery. Its paths have their columns."""
+    return f"Installed a {'backup' if restore.kind == 'restore' else restore.kind}."
+
+
+def _describe_removed(details: dict[str, Any]) -> str:
+    match details.get("offsets"):
+        case dict(offsets):
+            spans = (f"partition {_show(it)} {_show_span(span)}" for it, span in offsets.items())
+            text = _list(", which removed ", spans)
+        case _:
+            text = ""
+    groups = details.get("groups")
+    return text + _list(". This ended ", map(_show, groups if isinstance(groups, list) else ()))
+
+
+def _show_span(span: object) -> str:
+    match span:
+        case [int(start), int(end)]:
+            return f"from offset {_show(start)} to {_show(end - 1)}"
+    return _show(span)
+
+
+def _count(number: object, noun: str) -> str:
+    return shorten(format_quantity(number, noun)) if isinstance(number, int) else ""
+
+
+def _list(prefix: str, items: Iterable[str]) -> str:
+    """Join the items behind the prefix. Without items, the result is empty."""
+    shown = list(items)
+    if len(shown) > _MAX_ITEMS:
+        shown[_MAX_ITEMS - 1 :] = [f"{len(shown) - _MAX_ITEMS + 1:,} more"]
+    return prefix + " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1]))) if shown else ""
+
+
+def _show(value: object) -> str:
+    if value is None:
+        return "none"
+    text = value if isinstance(value, str) and value else json.dumps(value, ensure_ascii=False)
+    return shorten(text, _MAX_VALUE_LENGTH)

@@ -17,8 +17,7 @@ from cursus import layout
 from cursus.evidence import live_copy
 from cursus.evidence.detect import recognise
 from cursus.evidence.fs.files import names_in
-from cursus.evidence.restores import read_restore_history
-from cursus.formats.recovery import restore_history
+from cursus.evidence.restores import collect_restores, read_restore_history
 from cursus.formats.recovery.restore_history import Restore
 from cursus.formats.recovery.series_names import (
     BEING_DELETED,
@@ -230,7 +229,7 @@ def find_undone(copies: Sequence[Copy], log_dir: str) -> list[Copy]:
 
 
 def _read_restores(log_dir: str) -> set[Restore]:
-    return {restore for _, restore in restore_history.decode(read_restore_history(log_dir))}
+    return collect_restores(read_restore_history(log_dir))
 
 
 def _leads_to(copy: Copy, restore: Restore) -> bool:

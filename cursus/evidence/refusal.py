@@ -18,6 +18,7 @@ import msgspec
 from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.live_copy import BACKUP, CURRENT
+from cursus.evidence.restores import collect_restores, read_listed_history, read_restore_history
 from cursus.replay.interfaces import Evidence
 
 REFUSAL: Final = "refusal.json"
@@ -63,12 +64,8 @@ def find_standing_losses(copy: Path, evidence: Evidence) -> dict[str, str]:
 
 def _was_replaced(backup: Path, evidence: Evidence) -> bool:
     """Does the directory list a restore or a recovery that the copy has not seen?"""
-    if (history := evidence.get(layout.RESTORE_HISTORY)) is None:
-        return False
-    copied = backup / layout.RESTORE_HISTORY
-    known = copied.read_bytes().splitlines() if copied.exists() else []
-    with evidence.open(history.path) as file:
-        return any(line not in known for line in file.pread(history.size, 0).splitlines())
+    known = collect_restores(read_restore_history(str(backup)))
+    return not collect_restores(read_listed_history(evidence)) <= known
 
 
 def continues_copy(backup: Path, path: str, evidence: Evidence) -> bool:

@@ -1,4 +1,4 @@
-"""Read the list of restores of a directory, and the lost offsets that it remembers."""
+"""Read the history of a directory, its restores, and the lost offsets that those remember."""
 
 import os
 from bisect import bisect_left
@@ -11,7 +11,8 @@ from msgspec import structs
 from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.formats.history import MAX_BYTES
-from cursus.formats.recovery.restore_history import LostRange, decode_lost
+from cursus.formats.recovery.restore_history import LostRange, Restore, decode, decode_lost
+from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 
 
@@ -22,6 +23,20 @@ def read_restore_history(log_dir: str) -> bytes:
             return file.pread(min(file.size, MAX_BYTES), 0)
     except OSError:
         return b""
+
+
+def read_listed_history(evidence: Evidence) -> bytes:
+    """Like :func:`read_restore_history`, for a directory that is open."""
+    try:
+        entry = evidence.get(layout.RESTORE_HISTORY)
+        return evidence.read(entry.path, MAX_BYTES) if entry else b""
+    except OSError:
+        return b""
+
+
+def collect_restores(history: bytes) -> set[Restore]:
+    """Return the restores, rebuilds and recoveries. No other line may decide anything."""
+    return {restore for _, restore in decode(history)}
 
 
 def list_lost_ranges(

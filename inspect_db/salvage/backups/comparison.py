@@ -36,7 +36,8 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import is_verified, may_fail_checksum
-from cursus.formats import history, timestamps
+from cursus.evidence.restores import collect_restores, read_listed_history
+from cursus.formats import timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
@@ -45,7 +46,7 @@ from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.interfaces import Entry, Evidence, UnreadableError
+from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import find_retention_end, select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects, find_damaged_parts
@@ -196,7 +197,7 @@ class Comparison:
     @cached_property
     def was_rebuilt_since(self) -> bool:
         """Does the directory record a rebuild since the backup, and nothing that goes back?"""
-        ours, theirs = map(_read_restore_history, (self.evidence, self.backup.evidence))
+        ours, theirs = map(read_listed_history, (self.evidence, self.backup.evidence))
         return restore_history.was_only_rebuilt(before=theirs, after=ours)
 
     @cached_property
@@ -292,7 +293,7 @@ class Comparison:
         Without groups, the content looks as if somebody had deleted each topic. But the empty logs
         of ``__consumer_offsets`` would then have kept their times.
         """
-        was_installed = any(restore_history.decode(_read_restore_history(self.evidence)))
+        was_installed = collect_restores(read_listed_history(self.evidence))
         if not self.backup.is_of_series or was_installed:
             return False
         logs = [it for it in self.evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
@@ -702,14 +703,6 @@ class Comparison:
             has_new_epoch = group is not None and group.epoch > theirs.epoch
             if has_new_epoch and topic in theirs.offsets and not ours.continues(theirs):
                 yield name
-
-
-def _read_restore_history(evidence: Evidence) -> bytes:
-    """The file only informs, so an unreadable one counts as empty."""
-    if evidence.get(layout.RESTORE_HISTORY):
-        with suppress(OSError, UnreadableError):
-            return evidence.read(layout.RESTORE_HISTORY, history.MAX_BYTES)
-    return b""
 
 
 def _count_gone_group_records(plan: Plan) -> int:

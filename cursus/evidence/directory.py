@@ -76,6 +76,7 @@ _REPLACED_BY_BROKER: Final = {
     FileKind.PRODUCERS,
     FileKind.START_RECORD,
     FileKind.JOURNAL,
+    FileKind.RESTORE_HISTORY,
 }
 #: Only a scan of a log can go on after a bad block.
 _LOGS: Final = {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}

@@ -54,7 +54,7 @@ _HEAD_BYTES: Final = 1 << 16
 _MAX_LISTED_PATHS: Final = 20
 _DISPENSABLE: Final = {
     FileKind.SEGMENT_CHECKSUMS: ". You can delete it, which only leaves its records unchecked",
-    FileKind.RESTORE_HISTORY: ". You can delete it, because it only lists earlier restores",
+    FileKind.RESTORE_HISTORY: ". You can delete it, which only loses the history of operations",
     FileKind.START_RECORD: ". You can delete it, because it only says what retention has deleted",
 }
 _UNRECOGNISED: Final = "is not recognised as Cursus storage"

@@ -21,6 +21,7 @@ WRITTEN_KINDS: Final = layout.APPENDED_KINDS | {
     FileKind.SEGMENT_CHECKSUMS,
     FileKind.AGGREGATE_INDEX,
     FileKind.AGGREGATE_KEYS,
+    FileKind.RESTORE_HISTORY,
 }
 #: The broker of a later upstream release also changes these in place.
 _LATER_KINDS: Final = frozenset({FileKind.AGGREGATE_SNAPSHOTS_V2, FileKind.JOURNAL_MANIFEST})
@@ -28,7 +29,7 @@ _LATER_KINDS: Final = frozenset({FileKind.AGGREGATE_SNAPSHOTS_V2, FileKind.JOURN
 
 def list_written_files(evidence: Evidence, plan: Plan) -> list[Entry]:
     """Return the files that a running broker changes in place."""
-    # Only the files of a segment have a base, and the journal has no partition.
+    # Only the files of a segment have a base, and the journal and the history have no topic.
     written: set[tuple[str | None, int | None, int | None]] = {(None, None, None)}
     for key, partition in plan.partitions.items():
         # Without a usable manifest, any of them may be opened after the repair.

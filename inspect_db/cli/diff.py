@@ -21,7 +21,7 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
 
     The output shows what would change if B replaced A. It covers topics, records, groups, committed
     offsets, transactions, findings and files. File times, owners, modes, lock files, .crc files,
-    the list of restores and the checksum list of a backup are ignored.
+    the history of operations and the checksum list of a backup are ignored.
 
     A and B can each be a log directory, an archive, a topic directory, JSON reports, or a database.
 

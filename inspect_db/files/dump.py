@@ -177,6 +177,11 @@ def detect_file_kind(path: Path) -> tuple[FileKind, layout.ParsedName]:
             return kind, classified
         if kind is FileKind.START_RECORD:
             raise DumpError(f"{path} needs no decoding, because its first line is JSON")
+        if kind in layout.HISTORY_KINDS:
+            raise DumpError(
+                f"{path} needs no decoding, because each line is JSON. The table `operations` of a "
+                "database has the same lines"
+            )
         if kind is FileKind.SEGMENT_CHECKSUMS:
             raise DumpError(
                 f"{path} has only the checksums of a segment. To see which records do not match "

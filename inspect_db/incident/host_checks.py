@@ -306,7 +306,7 @@ def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, i
 
 def _belongs_to_broker(entry: Entry) -> bool:
     """Is this one of the broker's own lasting files or directories, which it needs?"""
-    if entry.kind in {FileKind.SEGMENT_CHECKSUMS, FileKind.START_RECORD}:
+    if entry.kind in layout.DISPENSABLE_KINDS:
         return False
     return layout.file_class(entry.kind) not in {FileClass.FOREIGN, FileClass.TEMPORARY}
 

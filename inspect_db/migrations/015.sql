@@ -57,6 +57,9 @@ where (
     from build
 );
 
+-- A broker now writes the history, which was only a list of restores.
+update files set class = 'derived' where kind = 'restore_history';
+
 -- Restores become operations. The time to which one went back came from file times, which an archive
 -- can have set to 1970.
 create table if not exists restores (file_id, position, restored_at, went_back_to, source, archive);

@@ -51,7 +51,6 @@ _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
     FileKind.HWM_TEMP: ("stale_temporary_file", "a write of the checkpoint was cut off"),
     FileKind.PRODUCERS_TEMP: ("stale_temporary_file", "a write of the checkpoint was cut off"),
     FileKind.START_RECORD_TEMP: ("stale_temporary_file", "a write of the start record was cut off"),
-    FileKind.START_RECORD_TEMP: ("stale_temporary_file", "a write of the start record was cut off"),
     FileKind.AGGREGATE_SNAPSHOTS_TEMP: (
         "stale_temporary_file",
         "a rewrite of the aggregate snapshots was cut off",

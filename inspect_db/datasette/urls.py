@@ -59,6 +59,7 @@ _SOURCES: Final = {
     ),
     "key": (("aggregates", "key"), ("aggregate_snapshots", "key")),
     "code": (),
+    "restore": (),
 }
 
 
@@ -192,14 +193,15 @@ class PageUrls:
         """The URL of the page of a transactional ID."""
         return self.page("transaction", encode(value))
 
-    def timeline(self, who: SqlName) -> str | None:
-        """The URL of the events of a group or transactional ID, unless it would be too long."""
-        text = _parameter_text(who)
-        return (
-            f"{self.page('timeline')}?{urlencode({'who': text})}"
-            if len(text) <= MAX_PARAMETERS_LENGTH
-            else None
-        )
+    def timeline(self, **filters: SqlName) -> str | None:
+        """The URL of the events that match the filters, unless it would be too long."""
+        texts = {key: _parameter_text(value) for key, value in filters.items()}
+        fits = sum(map(len, texts.values())) <= MAX_PARAMETERS_LENGTH
+        return f"{self.page('timeline')}?{urlencode(texts)}" if fits else None
+
+    def restore(self, time: str) -> str:
+        """The URL of the page of the restore, rebuild or recovery of a stored time."""
+        return self.page("restore", encode(time))
 
     def sections(self) -> list[tuple[str, str]]:
         """The title and URL of each entry of the navigation bar."""

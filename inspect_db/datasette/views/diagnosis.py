@@ -16,11 +16,13 @@ from inspect_db.datasette.responses import (
 from inspect_db.datasette.urls import page_urls
 from inspect_db.datasette.views.groups import list_viewable_stalls, survey_viewable_groups
 from inspect_db.incident import verdict
+from inspect_db.pages import operations
 from inspect_db.pages.consumers import backups
 from inspect_db.pages.consumers.missed_marks import mark_groups
 from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
 from inspect_db.sql import restores
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.values import SIGNED_MAX
 lazy from inspect_db.datasette.comparison import StillRunning, get_comparison
 lazy from inspect_db.pages.diagnosis.comparison import describe_comparison
@@ -38,6 +40,8 @@ def show_overview(page: Page) -> Any:
         document["backup_history"] = backups.describe_history(page.connection)
     if set(restores.TABLES).issubset(page.viewable_tables):
         document["restores"] = [it._asdict() for it in restores.list_restores(page.connection)]
+    if "operations" in page.viewable_tables:
+        document |= run_cached(operations.list_latest_operations, page.connection)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",

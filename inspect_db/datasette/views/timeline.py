@@ -1,4 +1,4 @@
-"""The view of the timeline."""
+"""The views of the timeline, and of a restore."""
 
 from typing import Any
 
@@ -6,6 +6,7 @@ from inspect_db.datasette.responses import (
     Page,
     PageNotFound,
 )
+from inspect_db.pages import operations
 from inspect_db.pages.pagination import ParameterError, require_choice
 from inspect_db.pages.timeline import events
 from inspect_db.sql import checks
@@ -31,3 +32,8 @@ def show_timeline(page: Page) -> Any:
     except QueryError as error:
         raise ParameterError(str(error)) from None
     return page.respond("timeline.html", document, knows_losses=options.lost)
+
+
+def show_restore(page: Page) -> Any:
+    time = page.decode_path_name("restore", "time")
+    return page.respond("restore.html", operations.describe_restore(page.connection, time))

@@ -25,6 +25,7 @@ from inspect_db.values import SqlName, to_sql_name
 TABLES: Final = (
     *("damage", "group_lives", "lifecycle_records", "offset_history", "snapshot_runs"),
     *("initial_offsets", "_base_offsets", "_consumer_records", "_histories", "_listed_topics"),
+    "operations",
 )
 _EVENT_KEYS: Final = ("at", "event", "certainty", "not_before", "not_after", "why")
 #: Causes in ``offset_losses`` that mean that somebody deleted the group or its topic's records.

@@ -156,11 +156,14 @@ def read_directory_epoch(
     return None if has_file else 1
 
 
-def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> JsonObject | None:
+def describe_topic(
+    connection: SqlConnection, name: SqlName, page: int = 1, *, is_known: bool = False
+) -> JsonObject | None:
     """The JSON document that describes a topic.
 
     The result is ``None`` if the database does not contain the topic. If only consumer metadata
-    refers to a topic, its document has no definition and no partitions.
+    refers to a topic, or it ``is_known`` only from the history of operations, its document has no
+    definition and no partitions.
     """
     definition = fetch_one(
         connection,
@@ -190,6 +193,7 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
     if (
         definition is None
         and not partitions
+        and not is_known
         and not read_if_available(lambda: _is_in_consumer_metadata(connection, name))
     ):
         return None

@@ -70,7 +70,7 @@ def our_pages(database):
         *("topic/orders/0/records.json", "topic/quotes/0/aggregate/quote-0000", "queries"),
         *("topic/orders/0/offset/0", f"record/{file}/0", f"record/{file}/0.json", at, f"{at}/0"),
         *("topic/orders/records", "topic/orders/records.json?text=385"),
-        *("search", "timeline", "compare", "nothing"),
+        *("search", "timeline", "restore/2026", "compare", "nothing"),
     ]
 
 

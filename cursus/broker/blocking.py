@@ -426,6 +426,11 @@ class BlockingStorage:
 
         return bool(self._loop.run(commit_and_wait()))
 
+    @writing
+    def reset_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> bool:
+        """Do the same as :meth:`commit_offsets`, and record it in the history as a reset."""
+        return self._loop.run(self.inner.lifecycle.reset_offsets(group, topic, offsets))
+
     # -- transactions ----------------------------------------------------------------------
 
     @writing

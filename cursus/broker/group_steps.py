@@ -1,4 +1,4 @@
-"""The lifecycle steps that register, grow and delete groups.
+"""The lifecycle steps that register, grow, reset and delete groups.
 
 ``cursus.broker.lifecycle`` explains the steps, and runs each of these inside one.
 
@@ -19,17 +19,21 @@ Source: docs/spec/consumer-metadata.md, section 7.1; docs/spec/README.md, decisi
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_state import Transactions
+from cursus.broker.recorder import Recorder
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics
 from cursus.catalogue.findings import FormatError
 from cursus.formats.arguments import read_integer
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.history import Actor
 from cursus.host.tasks import start_task
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.storage.errors import StoreError, reason
@@ -52,6 +56,7 @@ class GroupSteps:
         topics: Topics,
         groups: Groups,
         journal: Journal,
+        recorder: Recorder,
     ) -> None:
         #: The reason why the internal topic did not get more partitions, or ``None``. Commits still
         #: work.
@@ -70,6 +75,7 @@ class GroupSteps:
         self._topics = topics
         self._groups = groups
         self._journal = journal
+        self._recorder = recorder
 
     async def register(
         self, group: str, topic: str, partition_count: int | None, at_latest: bool = False
@@ -196,6 +202,31 @@ class GroupSteps:
             state.topic,
         )
 
+    async def reset(
+        self,
+        group: str,
+        topic: str,
+        offsets: Mapping[int, int],
+        by: Actor | None,
+        check: Callable[[], None],
+    ) -> bool:
+        """Commit offsets and record them. As a step, this keeps the history in order."""
+        check()
+        self._topics.refuse_if_marked(topic)
+        self._groups.refuse_if_marked(group)
+        live_group = self._groups.require_group(group)
+        old = live_group.offsets(topic)
+        accepted = self._groups.commit(group, topic, offsets.items())
+        # Consumers can commit again while this waits for the disk.
+        revision = live_group.latest[topic].revision if accepted.offsets else None
+        await accepted.durable()
+        if revision is not None:
+            record = self._recorder.record_reset
+            await self._steps.run_file_job(
+                partial(record, live_group.state, topic, revision, old, offsets, by)
+            )
+        return revision is not None
+
     async def delete(self, group: str, active_members: int) -> bool:
         """Delete a group. Return False if it does not exist."""
         self._topics.refuse_if_marked(layout.INTERNAL_TOPIC)
@@ -210,11 +241,19 @@ class GroupSteps:
         try:
             await self._journal.make_durable()
             self.refuse_if_committing("group_referenced", path, {group})
-            await self._groups.write_lifecycle_record(record)
+            await self.write_recorded_tombstone(record, by=None)  # no request deletes a group
         finally:
             self._groups.unmark(group, refusal)
         await self.grow_internal_topic_if_needed()
         return True
+
+    async def write_recorded_tombstone(self, record: ConsumerRecord, by: Actor | None) -> None:
+        """Delete a marked group, and add that to the history."""
+        state = self._groups.require_group(record.group).state
+        await self._groups.write_lifecycle_record(record)
+        # A copy, because a commit in another log can still become durable and change the state.
+        state = replace(state, offsets=dict(state.offsets))
+        await self._steps.run_file_job(partial(self._recorder.record_group_deletion, state, by))
 
     async def grow_internal_topic_if_needed(self) -> None:
         """Add partitions to the internal topic if there are enough groups.

@@ -19,6 +19,9 @@ operation must be completed::
     grow group     waiting commits completed -> REGISTRATION -> usable
     delete group   TOMBSTONE
 
+After the point of no return, a step adds its operation to the history (``cursus.broker.recorder``).
+``by`` is the sender of the request, or ``None`` for a call of this process.
+
 The *intent* is a file that lets a startup continue an interrupted truncation. The last action
 renames it to a *marker* file, which shows that the truncation is complete.
 
@@ -35,13 +38,15 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from cursus.broker.arguments import read_text, read_topic_settings
+from cursus.broker.arguments import read_offsets, read_text, read_topic_settings
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.group_steps import GroupSteps
+from cursus.broker.recorder import Recorder
 from cursus.broker.steps import StepQueue
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.catalogue.findings import FormatError
 from cursus.formats.arguments import read_flag, read_integer
+from cursus.formats.history import Actor
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.metadata.topic_changes import (
     Intent,
@@ -66,17 +71,23 @@ class Lifecycle:
         topics: Topics,
         groups: Groups,
         journal: Journal,
+        recorder: Recorder,
     ) -> None:
         self.manifest = manifest
         self._topics = topics
         self._groups = groups
         self._journal = journal
+        self._recorder = recorder
         self._steps = StepQueue(loop, executor)
-        self.group_steps = GroupSteps(self._steps, manifest, topics, groups, journal)
+        self.group_steps = GroupSteps(self._steps, manifest, topics, groups, journal, recorder)
 
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
         await self._steps.end()
+
+    async def sync_history(self) -> None:
+        """Make all lines of the history durable. Call this in a step, or after the last."""
+        await self._steps.run_file_job(self._recorder.file.sync)
 
     def abandon_without_writing(self) -> None:
         """Accept no more steps, because another process owns the directory."""
@@ -99,15 +110,23 @@ class Lifecycle:
         """
         return await self.define_topic(name, given, "create")
 
-    async def alter_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+    async def alter_topic(
+        self, name: str, given: Mapping[str, Any], *, by: Actor | None = None
+    ) -> TopicChange:
         """Add partitions to a topic, or change its policy. Omitted settings keep their values.
 
         ``None`` for ``min_in_sync_replicas`` restores the broker's default.
         """
-        return await self.define_topic(name, given, "alter")
+        return await self.define_topic(name, given, "alter", by=by)
 
     async def define_topic(
-        self, name: str, given: Mapping[str, Any], intent: Intent, *, stored: bool = False
+        self,
+        name: str,
+        given: Mapping[str, Any],
+        intent: Intent,
+        *,
+        stored: bool = False,
+        by: Actor | None = None,
     ) -> TopicChange:
         """Create or alter a topic, as far as ``intent`` allows.
 
@@ -116,10 +135,10 @@ class Lifecycle:
         """
         name = read_text("name", name)
         fields = read_topic_settings("given", given)
-        return await self._steps.run(partial(self._define, name, fields, intent, stored))
+        return await self._steps.run(partial(self._define, name, fields, intent, stored, by))
 
     async def _define(
-        self, name: str, fields: Mapping[str, Any], intent: Intent, stored: bool
+        self, name: str, fields: Mapping[str, Any], intent: Intent, stored: bool, by: Actor | None
     ) -> TopicChange:
         self._topics.refuse_if_marked(name)
         if intent == "alter":
@@ -137,7 +156,13 @@ class Lifecycle:
         elif not stored:
             fields = drop_unused_lists(current, fields)
         save = self.manifest.alter if intent == "alter" else self.manifest.create
-        change = await self._steps.run_file_job(partial(save, name, fields))
+
+        def save_and_record() -> TopicChange:
+            change = save(name, fields)
+            self._recorder.record_definition(current, change.definition, by)
+            return change
+
+        change = await self._steps.run_file_job(save_and_record)
         self._topics.declare(change.definition)
         await self.group_steps.grow(self._groups.find_groups_using(name))
         return change
@@ -164,14 +189,14 @@ class Lifecycle:
                 path=topic,
             )
 
-    async def delete_topic(self, name: str) -> bool:
+    async def delete_topic(self, name: str, *, by: Actor | None = None) -> bool:
         """Delete a topic with its groups. Return False if its directory still exists.
 
         The groups are kept until the deletion of the topic is durable. Before that, a crash could
         bring back the topic, and it would still need its groups. Call this again to continue an
         incomplete deletion.
         """
-        return await self._steps.run(partial(self._delete, read_text("name", name)))
+        return await self._steps.run(partial(self._delete, read_text("name", name), by))
 
     def is_partly_deleted(self, name: str) -> bool:
         """Does the directory or a group of a deleted topic still exist?"""
@@ -181,7 +206,7 @@ class Lifecycle:
             self._groups.find_groups_using(name)
         )
 
-    async def _delete(self, name: str) -> bool:
+    async def _delete(self, name: str, by: Actor | None) -> bool:
         """Run the step of :meth:`delete_topic`, or continue an incomplete deletion."""
         self._topics.refuse_if_marked(name)
         partly_deleted = self.is_partly_deleted(name)
@@ -192,7 +217,7 @@ class Lifecycle:
             if not partly_deleted:
                 # The result is False if the new manifest could not be synced.
                 may_remove_directory = await self._steps.run_file_job(
-                    partial(self.manifest.undeclare, name)
+                    partial(self._undeclare, name, self._describe_contents(name, groups), by)
                 )
                 self._topics.forget(name)
                 try:
@@ -205,23 +230,47 @@ class Lifecycle:
                 directory_removed = await self._steps.run_file_job(
                     partial(self.manifest.remove_leftover, name)
                 )
+            await self.sync_history()
             # Until the manifest is durable, a crash could bring back the topic, so its groups stay.
             if self.manifest.durability_warning is None:
+                if partly_deleted:  # these groups have outlived their topic, so they get own lines
+                    for record in filter(None, map(self._groups.build_tombstone, groups)):
+                        await self.group_steps.write_recorded_tombstone(record, by)
                 await self._remove_references(name, groups)
         return directory_removed and not self.is_partly_deleted(name)
 
-    async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
+    def _describe_contents(self, name: str, groups: list[str]) -> dict[str, Any]:
+        """Return the offsets and the groups that a marked topic is about to lose."""
+        count = self.manifest.definitions[name].partitions
+        logs = enumerate(self._topics.offsets((name, it)) for it in range(count))
+        offsets = {str(it): [start, end] for it, (start, _, end) in logs if start < end}
+        return {"offsets": offsets, "groups": groups}
+
+    def _undeclare(self, name: str, contents: dict[str, Any], by: Actor | None) -> bool:
+        definition = self.manifest.definitions[name]
+        is_durable = self.manifest.undeclare(name)
+        self._recorder.record_deletion(definition, contents, by)
+        return is_durable
+
+    async def truncate_topic(
+        self, name: str, expected_revision: int, *, by: Actor | None = None
+    ) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
         revision = read_integer("expected_revision", expected_revision)
-        return await self._steps.run(partial(self._truncate, read_text("name", name), revision))
+        return await self._steps.run(partial(self._truncate, read_text("name", name), revision, by))
 
-    async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
-        if name not in self.manifest.truncating_topics:
+    async def _truncate(self, name: str, revision: int, by: Actor | None) -> TopicDefinition:
+        is_repeated = name in self.manifest.truncating_topics
+        if not is_repeated:
             self._topics.definition(name)  # raises topic_not_found
+
+        def decide(contents: dict[str, Any]) -> None:
+            self.manifest.decide_truncation(name, revision)
+            if not is_repeated:
+                self._recorder.record_truncation(self.manifest.definitions[name], contents, by)
+
         async with self._exclusive_use(name) as groups:
-            await self._steps.run_file_job(
-                partial(self.manifest.decide_truncation, name, expected_revision)
-            )
+            await self._steps.run_file_job(partial(decide, self._describe_contents(name, groups)))
             return await self._finish_truncation(name, groups)
 
     async def _finish_truncation(self, name: str, groups: list[str]) -> TopicDefinition:
@@ -323,6 +372,23 @@ class Lifecycle:
     async def grow_groups(self, groups: Iterable[str]) -> None:
         """Give these groups the partitions of their topics that they lack. Failures are logged."""
         await self._steps.run(partial(self.group_steps.grow, list(groups)))
+
+    async def reset_offsets(
+        self,
+        group: str,
+        topic: str,
+        offsets: Mapping[int, int],
+        *,
+        by: Actor | None = None,
+        check: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Commit offsets, and record that as a reset. Return False if nothing changes.
+
+        ``check`` is called right before the commit, and can refuse it with an exception.
+        """
+        group, topic = read_text("group", group), read_text("topic", topic)
+        step = partial(self.group_steps.reset, group, topic, dict(read_offsets(offsets)), by, check)
+        return await self._steps.run(step)
 
     async def delete_group(self, group: str, active_members: int = 0) -> bool:
         """Delete a group. Return False if it does not exist.

@@ -34,6 +34,7 @@ from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import PrefetchedDigests
 from cursus.broker.partition.partition import Accepted, Key, Partition
 from cursus.broker.partition.visibility import visibility_after_startup
+from cursus.broker.recorder import Recorder
 from cursus.broker.settings import Settings
 from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_slots
 from cursus.broker.startup_repairs import StartupRepairer
@@ -53,6 +54,7 @@ from cursus.storage.disk.cut import Cut, Cuts
 from cursus.storage.disk.executor import WORKERS, Executor, Job, inline_executor, run_job
 from cursus.storage.disk.failed_syncs import UnsafePaths
 from cursus.storage.disk.free_space import FreeSpaceGuard
+from cursus.storage.disk.in_place import discard_unfinished_copy
 from cursus.storage.disk.loop_affinity import (
     ProcessBoundExecutor,
     is_from_parent_process,
@@ -67,6 +69,7 @@ from cursus.storage.log.partition_files import take_lock
 from cursus.storage.log.partition_log import LogContext
 from cursus.storage.log.retention import RetentionResult, read_segment
 from cursus.storage.log.start_file import adopt_log_starts
+from cursus.storage.metadata.history_file import HistoryFile
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.journal_store import JournalStore
 from cursus.storage.metadata.manifest_store import ManifestStore
@@ -209,6 +212,7 @@ class Storage:
             state.groups, state.epochs, internal_partition, count, machine.moment
         )
         journal = self._journal = Journal(self._loop, self._executor, journal_store)
+        history = HistoryFile(self._cuts.files, self.log_dir, self.space)
         self.lifecycle = Lifecycle(
             loop=self._loop,
             executor=self._executor,
@@ -216,6 +220,7 @@ class Storage:
             topics=topics,
             groups=groups,
             journal=journal,
+            recorder=Recorder(history, machine.now_ns),
         )
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
@@ -237,6 +242,7 @@ class Storage:
         if self.settings.log.log_record_checksums:
             add_slots_of_commits(files, self.log_dir, plan)
         adopt_log_starts(files, self.log_dir, plan, self.machine.now_ns)
+        discard_unfinished_copy(files, os.path.join(self.log_dir, layout.RESTORE_HISTORY))
         self.active_logs = _read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
@@ -512,7 +518,10 @@ class Storage:
         closing = [partition.close() for partition in topics.used if not partition.close_if_idle()]
         if self._journal is not None:
             closing.append(self._journal.close())
-        for error in await asyncio.gather(*map(start_task, closing), return_exceptions=True):
+        errors = await asyncio.gather(*map(start_task, closing), return_exceptions=True)
+        if checkpoints:
+            await self.lifecycle.sync_history()
+        for error in errors:
             if error is not None:
                 raise error
 

@@ -18,12 +18,13 @@ from typing import Final
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
 from cursus.client.network.requests import LazyConnection, run_pipelined
 from cursus.console.terminal import format_quantity
+from cursus.formats.metadata.topic_changes import settings_of
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
 from cursus.restore.plan import PartitionPlan, Plan, TopicPlan
 from cursus.restore.source import Progress, RestoreError, no_progress
-from cursus.restore.topics import settings_of, temporary_access
+from cursus.restore.topics import temporary_access
 
 #: The number of partitions that are restored at the same time.
 _CONNECTIONS: Final = 8

@@ -17,6 +17,7 @@ from cursus.client.consumer.subscription import Subscription
 from cursus.client.loop_affinity import cancel_and_wait
 from cursus.restore.plan import Plan
 from cursus.restore.topics import temporary_access
+from cursus.wire.arguments import RESET_FIELD
 
 _HEARTBEAT_SECONDS: Final = 3.0
 _LEAVE_SECONDS: Final = 5.0
@@ -28,6 +29,7 @@ async def commit_offsets(
     """Join a group that has no members, commit ``offsets`` by partition, and leave.
 
     Unlike a consumer, this accepts a group on a pattern, and an offset beyond the end of the log.
+    The broker records the commit as a reset.
     """
     membership = Membership(
         client,
@@ -39,6 +41,7 @@ async def commit_offsets(
         on_failure=lambda _error: None,  # the commit fails too
         in_use=(),
     )
+    membership.commit_fields = {RESET_FIELD: "true"}
     subscription = Subscription(client, topic, group, until_end=False)
     committer = Committer(subscription, membership, states={}, interval=None)
     try:

@@ -35,6 +35,7 @@ from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.metadata.topic_changes import settings_of
 from cursus.formats.recovery.expectations import Expectations
 from cursus.formats.recovery.positions import LastRecord, Position, format_dated_file_name
 from cursus.formats.recovery.salvage_report import LATER_RECORD_FIELDS, Report, SavedGroup
@@ -43,7 +44,7 @@ from cursus.restore import records
 from cursus.restore.records import BrokerProgress
 from cursus.restore.snapshots import Snapshots, find_snapshot_versions
 from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, no_progress
-from cursus.restore.topics import describe_if_exists, settings_of, with_access_for
+from cursus.restore.topics import describe_if_exists, with_access_for
 from cursus.wire.frame import Command
 
 #: Maximum number of aggregates of a partition that are listed one by one.

@@ -6,24 +6,16 @@ back.
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict, replace
-from typing import Any, Final
+from dataclasses import replace
+from typing import Final
 
 from cursus.client import Client, CursusError, Description, NotAccepted, NotFound
 from cursus.client.topics import define_topic
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.metadata.topic_changes import settings_of
 from cursus.restore.source import RestoreError
 
 _EVERYONE: Final = "*"
-
-
-def settings_of(definition: TopicDefinition) -> dict[str, Any]:
-    """Return the settings of a definition, as ``define_topic`` takes them."""
-    settings = asdict(definition)
-    for name in ("name", "revision", "lifecycle_epoch"):
-        del settings[name]
-    settings |= settings.pop("policy")
-    return {name: value for name, value in settings.items() if value is not None}
 
 
 async def describe_if_exists(client: Client, topic: str) -> Description | None:

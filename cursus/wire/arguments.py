@@ -62,6 +62,9 @@ MAX_HANDOVER_MS: Final = 2**31 - 1
 #: With ``start=latest``, a join that creates its group lets it begin at the ends of the partitions.
 #: The response repeats the field. Upstream Cursus ignores it.
 START_FIELD: Final = "start"
+#: With ``reset=true``, a ``BATCH_COMMIT`` is an operator's, and the broker records it in the
+#: history of operations. Upstream Cursus ignores the field.
+RESET_FIELD: Final = "reset"
 #: In ``READ_STREAM``, ``page_events`` replaces ``max_events``, so that one request suits both
 #: brokers: upstream Cursus ignores the former, and refuses a high number in the latter.
 PAGE_EVENTS_FIELD: Final = "page_events"

@@ -42,6 +42,7 @@ OPERATIONS: Final[dict[str, Callable[[BlockingStorage, BlockingRuntime], object]
     "register_group, again": lambda storage, _: storage.register_group("g", "orders", 2),
     "delete_group": lambda storage, _: storage.delete_group("g"),
     "commit_offsets": lambda storage, _: storage.commit_offsets("g", "orders", {0: 2}),
+    "reset_offsets": lambda storage, _: storage.reset_offsets("g", "orders", {0: 2}),
     "journal_append": lambda storage, _: storage.journal_append(transaction("two")),
     "compact_journal": lambda storage, _: storage.compact_journal(),
     "finish_transaction": lambda storage, _: storage.finish_transaction("one"),

@@ -37,6 +37,7 @@ ARGUMENTS = {
     "append_event": ("carts", 0, EVENT),
     "beside": (list,),
     "commit_offsets": ("g", "t", {0: 1}),
+    "reset_offsets": ("g", "t", {0: 1}),
     "compact": ("t", 0),
     "create_topic": ("new", {"partitions": 1}),
     "cut": (None,),

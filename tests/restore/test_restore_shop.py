@@ -19,7 +19,7 @@ from support.database_help import ROOT, log_dir
 from support.warm_commands import warm_commands
 
 from cursus.client import NotFound, sync
-from cursus.restore.topics import settings_of
+from cursus.formats.metadata.topic_changes import settings_of
 from inspect_db.bootstrap import plan
 
 pytestmark = pytest.mark.slow

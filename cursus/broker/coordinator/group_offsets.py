@@ -159,7 +159,7 @@ class Groups:
         Raises :class:`StoreError` with ``group_not_found``. Does not check whether the partition
         exists.
         """
-        return self._require_group(group).state.offsets.get(topic, {}).get(partition)
+        return self.require_group(group).state.offsets.get(topic, {}).get(partition)
 
     def epoch(self, group: str) -> int:
         """Return the highest epoch in any record of the group, or 0 if the group is unknown."""
@@ -244,7 +244,7 @@ class Groups:
         This waits until the accepted commits are durable. The caller must keep the group marked
         until the record is durable too, because a later commit of the old epoch would be lost.
         """
-        live_group = self._require_group(group)
+        live_group = self.require_group(group)
         for latest in live_group.latest.values():
             await latest.log.until_durable(latest.end)
         state = live_group.state
@@ -362,18 +362,18 @@ class Groups:
         Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
         """
         by_partition = self.check_commit(group, topic, offsets)
-        return self._add_snapshot(self._require_group(group), topic, by_partition)
+        return self._add_snapshot(self.require_group(group), topic, by_partition)
 
     def check_commit(
         self, group: str, topic: str, offsets: Iterable[tuple[int, int]]
     ) -> dict[int, int]:
         """Return the offsets by partition, or raise the error for which :meth:`commit` refuses."""
         self.refuse_if_marked(group)
-        return _check_offsets(self._require_group(group), topic, offsets)
+        return _check_offsets(self.require_group(group), topic, offsets)
 
     def offsets_log(self, group: str, topic: str) -> PartitionLog:
         """Return the log that gets the next offsets of a group for a topic."""
-        live_group = self._require_group(group)
+        live_group = self.require_group(group)
         latest = live_group.latest.get(topic)
         writer = latest.writer if latest else SnapshotWriter(group, topic, live_group.state.epoch)
         return self._log_of(writer.key_hash)
@@ -456,7 +456,8 @@ class Groups:
         """Return the log of the internal partition to which a key belongs."""
         return self._internal_partition(key_hash % self.partitions).log
 
-    def _require_group(self, group: str) -> LiveGroup:
+    def require_group(self, group: str) -> LiveGroup:
+        """Return a group, or raise ``group_not_found``."""
         live_group = self._groups.get(group)
         if live_group is None:
             raise StoreError("group_not_found", f"group '{group}' not found", group=group)

@@ -31,6 +31,15 @@ ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _FIXED_SETTINGS: Final = ("replication_factor", "idempotent", "event_sourcing")
 
 
+def settings_of(definition: TopicDefinition) -> dict[str, Any]:
+    """Return the settings of a definition, as ``define_topic`` takes them."""
+    settings = asdict(definition)
+    for name in ("name", "revision", "lifecycle_epoch"):
+        del settings[name]
+    settings |= settings.pop("policy")
+    return {name: value for name, value in settings.items() if value is not None}
+
+
 def imply_access_policy(
     current: TopicDefinition | None, given: Mapping[str, Any], intent: Intent
 ) -> Mapping[str, Any]:

@@ -9,7 +9,7 @@ and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75, 82 and 112.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 from cursus import layout
@@ -38,6 +38,7 @@ from cursus.wire.arguments import (
     HOLDING_FIELD,
     MAX_HANDOVER_MS,
     REJOIN_FIELD,
+    RESET_FIELD,
     START_FIELD,
     format_holding,
     parse_holding,
@@ -472,9 +473,29 @@ def batch_commit(call: Call) -> Outcome:
         offsets = parse_offsets(text)
     except WireError as error:
         raise refuse("invalid_batch_commit_entry", reason=error.message) from error
+    if call.get(RESET_FIELD) == "true":
+        return _reset_offsets(call, group_name, topic, offsets, member, generation)
     with _REFUSE_IF_FENCED:
         call.services.members.require_committer(group_name, member, generation, offsets)
     return _commit_offsets(call, group_name, topic, offsets, ok(batched=len(offsets)))
+
+
+async def _reset_offsets(
+    call: Call, group: str, topic: str, offsets: Mapping[int, int], member: str, generation: int
+) -> Response:
+    """Commit an operator's offsets. The group can change until the storage gets to them."""
+    services, by = call.services, call.session.actor
+    check = partial(services.members.require_committer, group, member, generation, offsets)
+    try:
+        with _REFUSE_IF_FENCED:
+            await services.storage.lifecycle.reset_offsets(
+                group, topic, offsets, by=by, check=check
+            )
+    except (StoreError, FormatError) as error:
+        return _commit_error(error)
+    for partition, offset in offsets.items():
+        services.group_warnings.check_offset(group, topic, partition, offset)
+    return ok(batched=len(offsets))
 
 
 def _commit_offsets(

@@ -182,7 +182,7 @@ _ENTRIES: Final = (
         groups.batch_commit,
         "Commit offsets of several partitions, all or none.",
         _GROUP,
-        "topic group member generation offsets",
+        "topic group member generation offsets [reset]",
     ),
     Entry(
         Command.REGISTER_GROUP,

@@ -194,7 +194,9 @@ async def create(call: Call) -> bytes:
     stored = call.get(STORED_FIELD) == "true"
     lifecycle = call.services.storage.lifecycle
     try:
-        change = await lifecycle.define_topic(name, settings, intent, stored=stored)
+        change = await lifecycle.define_topic(
+            name, settings, intent, stored=stored, by=call.session.actor
+        )
     except (FormatError, StoreError) as error:
         raise _create_error(name, error) from error
     if change.created:
@@ -252,8 +254,9 @@ async def alter(call: Call) -> bytes:
             raise refuse("invalid_min_in_sync_replicas", value=text)
     call.services.require_topic(name)
     _check_min_replicas(requested)
+    settings = {"min_in_sync_replicas": requested}
     try:
-        await call.services.storage.lifecycle.alter_topic(name, {"min_in_sync_replicas": requested})
+        await call.services.storage.lifecycle.alter_topic(name, settings, by=call.session.actor)
     except (FormatError, StoreError) as error:
         raise refuse("alter_topic_config_failed", reason=error.message) from error
     return ok(
@@ -281,7 +284,7 @@ async def delete(call: Call) -> bytes:
         return _respond_to_missing_topic(name, if_exists)
     try:
         with services.lifecycle_operation(name, "delete"):
-            cleaned_up = await services.storage.lifecycle.delete_topic(name)
+            cleaned_up = await services.storage.lifecycle.delete_topic(name, by=call.session.actor)
     except StoreError as error:
         if error.code == "topic_not_found":  # a concurrent request has deleted the topic
             return _respond_to_missing_topic(name, if_exists)
@@ -320,7 +323,9 @@ async def truncate(call: Call) -> bytes:
     services = call.services
     try:
         with services.lifecycle_operation(name, "truncate"):
-            definition = await services.storage.lifecycle.truncate_topic(name, revision)
+            definition = await services.storage.lifecycle.truncate_topic(
+                name, revision, by=call.session.actor
+            )
     except StoreError as error:
         if error.code == "topic_not_found":
             raise refuse("topic_not_found", topic=name) from error

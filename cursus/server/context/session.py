@@ -6,6 +6,7 @@ from typing import NamedTuple
 from weakref import ref
 
 from cursus.broker.partition.partition import Partition
+from cursus.formats.history import Actor
 
 
 class CursorKey(NamedTuple):
@@ -40,6 +41,11 @@ class Session:
     on_input_closed: Callable[[], None] | None = None
     has_next_request: bool = False
     on_next_request: Callable[[], None] | None = None
+
+    @property
+    def actor(self) -> Actor:
+        """The client, for the history of operations."""
+        return Actor(principal=self.principal or None, address=self.peer.rpartition(":")[0] or None)
 
     def mark_next_request(self) -> None:
         """Record that another request is waiting."""

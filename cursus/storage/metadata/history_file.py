@@ -36,7 +36,7 @@ class HistoryFile:
         self._path = os.path.join(log_dir, layout.RESTORE_HISTORY)
         self._temporary = os.path.join(log_dir, layout.RESTORE_HISTORY_TEMP)
         self._has_unsynced_lines = self._has_unsynced_name = False
-        #: The warning about the last write, or ``None`` if that has succeeded.
+        #: The warning about the last failure, or ``None`` if a later line has been synced.
         self.problem: str | None = None
 
     def append(self, operations: Iterable[Operation], *, is_durable: bool = True) -> None:
@@ -52,24 +52,21 @@ class HistoryFile:
             else:
                 with self._open() if status else self._create(self._path) as file:
                     file.append(b"\n" + lines if self._has_torn_tail(file.size) else lines)
-                    self._has_unsynced_lines = True
-                    if is_durable:
-                        file.fsync()
-                        self._has_unsynced_lines = False
+                self._has_unsynced_lines = True
             if is_durable:
-                self._sync_name()
-            self.problem = None
+                self._sync()
+                self.problem = None
 
     def sync(self) -> None:
         """Make all lines durable."""
         with self._logging_failure(), suppress(FileNotFoundError):
-            if self._has_unsynced_lines:
-                with open_to_sync(self._fs, self._path) as file:
-                    file.fsync()
-                self._has_unsynced_lines = False
-            self._sync_name()
+            self._sync()
 
-    def _sync_name(self) -> None:
+    def _sync(self) -> None:
+        if self._has_unsynced_lines:
+            with open_to_sync(self._fs, self._path) as file:
+                file.fsync()
+            self._has_unsynced_lines = False
         if self._has_unsynced_name:
             self._fs.sync_directory(self._log_dir)
             self._has_unsynced_name = False

@@ -148,7 +148,7 @@ async def _live_at_once(groups: Groups, record: Any) -> None:
 
 
 def _check_commit_despite_mark(groups: Groups, group: str, topic: str, offsets: Any) -> Any:
-    return _check_offsets(groups._require_group(group), topic, offsets)
+    return _check_offsets(groups.require_group(group), topic, offsets)
 
 
 def _validate_against_durable(

@@ -6,12 +6,12 @@ import stat
 from datetime import UTC, datetime
 
 import pytest
+from support.sync_watch import SyncWatch
 
 from cursus.formats import history
 from cursus.formats.history import Operation
 from cursus.storage.disk.durable import Durable
 from cursus.storage.metadata.history_file import HistoryFile
-from tests.support.sync_watch import SyncWatch
 
 NAME = "restores+history.jsonl"
 DELETION = [Operation(datetime(2027, 1, 5, tzinfo=UTC), "topic_deleted", "orders")]
@@ -73,7 +73,8 @@ def test_the_writer_works_again_after_a_full_disk(tmp_path, kind):
     assert "No space left on device" in writer.problem
     failing.clear()
     writer.append(DELETION)
-    assert (writer.problem, (tmp_path / NAME).read_bytes()) == (None, LINE)
+    assert writer.problem is None
+    assert (tmp_path / NAME).read_bytes() == (LINE + LINE if kind == "fsync" else LINE)
 
 
 def test_lines_are_synced_at_once_or_on_request(tmp_path, writer, monkeypatch):

@@ -244,7 +244,8 @@ class Lifecycle:
         count = self.manifest.definitions[name].partitions
         logs = enumerate(self._topics.offsets((name, it)) for it in range(count))
         offsets = {str(it): [start, end] for it, (start, _, end) in logs if start < end}
-        return {"offsets": offsets, "groups": groups}
+        epochs = {it: self._groups.epoch(it) for it in groups}
+        return {"offsets": offsets, "groups": groups, "group_epochs": epochs}
 
     def _undeclare(self, name: str, contents: dict[str, Any], by: Actor | None) -> bool:
         definition = self.manifest.definitions[name]

@@ -75,7 +75,7 @@ def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirect
         os.mkdir(staging.log_dir, PRIVATE_DIRECTORY)
         rebuild.write(Path(staging.log_dir))
     with stage("validating the new directory"):
-        finalise.copy_restore_history(salvage.source, staging.log_dir)
+        finalise.copy_history(salvage.source, staging.log_dir)
         finalise.seal(staging.log_dir, with_checksums=not request.is_installed_at_once)
         startup_plan = finalise.verify(staging.log_dir)
         rebuild.verify(startup_plan)

@@ -53,7 +53,7 @@ def build(request: RecoveryRequest, salvage: OpenSalvage, staging: StagingDirect
     restore_plan = _restore(request, salvage, staging, report)
     with stage("validating the new directory"):
         rewrite_slots(staging.log_dir, restore_plan, staging.times_dir)
-        finalise.copy_restore_history(salvage.source, staging.log_dir)
+        finalise.copy_history(salvage.source, staging.log_dir)
         finalise.seal(staging.log_dir)
         startup_plan = finalise.verify(staging.log_dir, restore_plan)
     _write_offset_files(staging, report, restore_plan)

@@ -1,16 +1,21 @@
 """Lock a stopped broker's directory and replace single files, for ``repair`` and ``keep_records``.
 
-No file is changed in place: it may be read-only, and a copy may have a hard link to it.
+No file is changed in place: it may be read-only, and a copy may have a hard link to it. Each
+durable change gets its line in the history at once, because a rerun would not find it again.
 """
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import Final
 
 from cursus import layout
+from cursus.backup import restore_line
 from cursus.evidence.directory import LogDirectory
+from cursus.formats.history import Kind, Operation
 from cursus.host.access import Account
+from cursus.host.actor import find_actor
 from cursus.storage.disk.durable import (
     FileSystem,
     WritableFile,
@@ -19,6 +24,9 @@ from cursus.storage.disk.durable import (
     set_permissions,
 )
 from cursus.storage.disk.locks import lock_log_directory
+
+#: One line with every scattered record could push all earlier repairs out of the history.
+_MAX_RANGES: Final = 100
 
 
 class EditError(Exception):
@@ -46,6 +54,21 @@ def lock_and_open(log_dir: str, owner: os.stat_result) -> Iterator[LogDirectory]
         LogDirectory.at(log_dir, holds_lock=True) as evidence,
     ):
         yield evidence
+
+
+def make_operation(
+    kind: Kind,
+    topic: str,
+    partition: int | None = None,
+    *,
+    offsets: Sequence[tuple[int, int]] = (),
+    **details: object,
+) -> Operation:
+    """Return the line for a change that this process has just made. ``offsets`` are ranges."""
+    details["offsets"] = offsets[:_MAX_RANGES] or None
+    present = {name: value for name, value in details.items() if value is not None}
+    now = restore_line.read_clock()
+    return Operation(now, kind, topic, partition, details=present, by=find_actor())
 
 
 def locate_temporary(path: str) -> str:

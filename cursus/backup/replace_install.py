@@ -12,6 +12,7 @@ from cursus.backup.trees import ReplaceError
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host.attributes import Attributes
 from cursus.host.threads import for_each_file
+from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import Durable
 
 
@@ -25,6 +26,7 @@ def copy_into_guard(
     disk: Durable,
     paths: ReplaceRecord,
     source: Source,
+    old: Plan | None,
     attributes: Attributes[str],
     report_bytes: trees.ReportBytes,
 ) -> None:
@@ -54,8 +56,8 @@ def copy_into_guard(
     total = trees.disk_usage(source.entries.values())
     for_each_file(copy, trees.files_of(source.entries), total, stop)
     if source.path is not None and source.plan is not None:
-        # The line moves into place with the files, so no interruption loses or repeats it.
-        history = extend_history(source.path, source.plan, source.last_write, paths.archive)
+        # The lines move into place with the files, so no interruption loses or repeats them.
+        history = extend_history(source.path, source.plan, source.last_write, paths.archive, old)
         guard.write(os.path.join(layout.GUARD_COPYING, layout.RESTORE_HISTORY), history, attributes)
     trees.sync_folders(disk, copying, folders)
     disk.rename(copying, guard.new_path)

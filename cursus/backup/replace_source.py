@@ -124,7 +124,7 @@ def _should_install(path: str) -> bool:
     """Check whether a file of the source is installed.
 
     Lock files are not, because a broker creates its own. The checksum list would become outdated,
-    and the list of restores is written anew.
+    and the history of operations is written anew.
     """
     kind = layout.classify(tuple(path.split("/")), directory=False).kind
     is_list = path in {layout.CHECKSUM_LIST, layout.RESTORE_HISTORY}

@@ -4,37 +4,45 @@ import os
 from datetime import UTC, datetime, timedelta
 
 from cursus import layout
+from cursus.backup.moved_groups import list_moved_groups
 from cursus.evidence import recovery_report
 from cursus.evidence.live_copy import name_current_backup
 from cursus.evidence.restores import list_lost_ranges, read_restore_history
-from cursus.formats import timestamps
+from cursus.formats import history, timestamps
 from cursus.formats.recovery import restore_history
+from cursus.host.actor import find_actor
 from cursus.replay.plan import Plan
 
 
 def read_clock() -> datetime:
-    """Return the time of the restore. A test that simulates time replaces this function."""
+    """Return the time of an operation. A test that simulates time replaces this function."""
     return datetime.now(UTC)
 
 
-def extend_history(source: str, plan: Plan, last_write: int | None, archive: str) -> bytes:
-    """Return the restores of ``source``, followed by this one.
+def extend_history(
+    source: str, plan: Plan, last_write: int | None, archive: str, old: Plan | None
+) -> bytes:
+    """Return the history of ``source``, followed by this restore and the groups that it moves.
 
     ``plan`` is its startup check, and ``last_write`` the time that
-    :func:`cursus.evidence.last_write.find_last_write` finds in it.
+    :func:`cursus.evidence.last_write.find_last_write` finds in it. ``old`` is the startup check of
+    the archived files, if this run has made it.
     """
-    now = read_clock()
-    kind = _find_kind(source)
+    now, actor = read_clock(), find_actor()
+    kind, has_data = _find_kind(source), _has_data(archive)
+    moves = list_moved_groups(old, archive, plan, now, actor) if has_data else None
     restore = restore_history.Restore(
         restored_at=now,
         went_back_to=_convert_time(last_write, now) if kind == "restore" else None,
         source=name_current_backup(source),
-        archive=archive if _has_data(archive) else None,
+        archive=archive if has_data else None,
         kind=kind,
+        by=actor,
+        moved_groups=None if moves is None else len(moves),
     )
-    history = read_restore_history(source)
-    lost = list_lost_ranges(plan, history, now if kind == "rebuild" else None)
-    return restore_history.append(history, restore, lost)
+    data = read_restore_history(source)
+    lost = list_lost_ranges(plan, data, now if kind == "rebuild" else None)
+    return history.extend(restore_history.append(data, restore, lost), history.encode(moves or ()))
 
 
 def _find_kind(source: str) -> restore_history.Kind:

@@ -20,6 +20,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -41,6 +42,7 @@ from cursus.evidence.inventory_json import (
 )
 from cursus.evidence.live_copy import refuse_live_copy
 from cursus.formats.json.canonical import Writable, encode_pretty
+from cursus.host.access import guess_broker_account
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
@@ -53,12 +55,14 @@ from cursus.storage.metadata.orphan_archive import (
     ArchiveResult,
     ProblemView,
     archive_orphan,
+    broker_lock,
 )
 lazy from cursus.backup.archive import ArchiveTakenError, move_by_copy
-lazy from cursus.backup.editing import EditError
+lazy from cursus.backup.editing import EditError, make_operation
 lazy from cursus.backup.separate_links import separate_links
 lazy from cursus.backup.trees import ReplaceError
 lazy from cursus.storage.disk.durable import Durable
+lazy from cursus.storage.metadata.history_file import HistoryFile
 
 USAGE: Final = """\
 usage:
@@ -329,8 +333,19 @@ def _orphan_archive(arguments: Arguments) -> int:
             _warn_of_later_release(log_dir)
         raise
     finally:
+        if result.changed:
+            _record_archived_orphan(result)
         _print_archive_result(result)
     return DONE
+
+
+def _record_archived_orphan(result: ArchiveResult) -> None:
+    log_dir, topic = os.path.split(result.source)
+    with suppress(ArchiveError, OSError), broker_lock(log_dir):
+        # The broker could not append to a file that another account has created.
+        if os.geteuid() in {0, guess_broker_account(log_dir).uid}:
+            operation = make_operation("orphan_archived", topic, archive=result.destination)
+            HistoryFile(Durable(), log_dir).append([operation])
 
 
 def _print_archive_result(result: ArchiveResult) -> None:

@@ -22,6 +22,7 @@ from support.repairs import (
     open_storage,
     overwrite,
     read_bytes,
+    read_data_files,
     read_files,
     repair,
     send,
@@ -66,12 +67,12 @@ def locate_archived(log):
 )
 def test_damaged_bytes_come_back_and_nothing_else_changes(damage, offsets):
     SECOND.chmod(0o440)
-    before = read_files("log")
+    before = read_data_files("log")
     damage()
     status, said = repair()
     assert (status, said[:9]) == (0, "REPAIRED:")
     assert f"orders/0: {offsets}, from fresh" in said
-    assert read_files("log") == before
+    assert read_data_files("log") == before
 
 
 @pytest.mark.parametrize("log", [FIRST, SECOND, ACTIVE], ids=["first", "second", "active"])
@@ -100,12 +101,12 @@ def test_a_short_log_with_unchecked_records_keeps_its_later_time():
 
 
 def test_each_record_comes_from_the_newest_copy_that_has_it_intact():
-    before = read_files("log")
+    before = read_data_files("log")
     zero_block(SECOND)
     change(Path("fresh", SECOND.relative_to("log")), 13)
     status, said = repair("--log-dir log --from old --from fresh --archive archive --execute")
     assert "offset 13, from old orders/0: offsets 14 to 17, from fresh" in said
-    assert (status, read_files("log")) == (0, before)
+    assert (status, read_data_files("log")) == (0, before)
 
 
 def test_only_a_damaged_log_is_decoded():

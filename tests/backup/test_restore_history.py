@@ -10,6 +10,7 @@ import shlex
 from datetime import UTC, datetime
 from html import unescape
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from support.browse_help import Site
@@ -61,12 +62,14 @@ def ask(capsys, name, *parameters):
 @pytest.mark.slow
 def test_the_file_lists_the_restores_that_have_led_to_its_directory(here):
     assert replace(*WHOLE)[0] == 0
-    assert json.loads(Path("log", NAME).read_text()) == {
+    assert json.loads(Path("log", NAME).read_text().splitlines()[-1]) == {
         "restored_at": f"{RESTORED}Z",
         "went_back_to": f"{LAST_WRITE}Z",
         "source": f"{here}/backup",
         "archive": f"{here}/archive",
         "kind": "restore",
+        "by": ANY,
+        "moved_groups": 0,
     }
     back_up("log", "later")
     restore("later", "second")

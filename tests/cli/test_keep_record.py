@@ -59,12 +59,15 @@ def read_files(logs):
 def test_only_one_guard_is_cleared_however_often_it_runs(tmp_path, compacted, guard):
     logs = make_store(tmp_path / "logs", compacted=compacted)
     expected = read_files(logs)
+    expected.pop(history := logs / layout.RESTORE_HISTORY, None)
     old = expected[logs / CRC]
     expected[logs / CRC] = old[:guard] + bytes(4) + old[guard + 4 :]
     for sentence in ("Consumers will get the corrupt bytes", "already unchecked"):
         status, said = keep(logs, "orders 0 5")
         assert (status, sentence in said) == (0, True), said
-        assert read_files(logs) == expected
+        found = read_files(logs)
+        assert found.pop(history).count(b'"records_kept"') == 1
+        assert found == expected
     assert list_changed(logs) == [3, 7]
 
 
@@ -113,7 +116,8 @@ def test_owners_and_modes_stay(logs):
 def test_the_new_file_and_its_name_are_synced(logs):
     operations = []
     keep_records(real_file_system(operations.append), str(logs), "orders", 0, [range(3, 4)])
-    assert [it.kind for it in operations[-3:]] == ["fsync", "rename", "sync_directory"]
+    first_line = next(n for n, it in enumerate(operations) if layout.RESTORE_HISTORY in it.path)
+    assert [it.kind for it in operations[:first_line][-3:]] == ["fsync", "rename", "sync_directory"]
 
 
 def test_a_range_keeps_more_records_than_the_findings_name(tmp_path):

@@ -748,7 +748,8 @@ def test_the_log_directory_is_synced_before_the_archive(
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     assert run_archive(run, base)[0] == 0
-    assert synced[-2:] == [(base / name).stat().st_ino for name in ("logs", "archive")]
+    names = "logs", "archive", "logs/restores+history.jsonl", "logs"
+    assert synced[-4:] == [(base / name).stat().st_ino for name in names]
 
 
 def test_an_archive_below_a_file_or_a_dangling_link_is_refused(run: Run, base: Path) -> None:

@@ -117,8 +117,13 @@ def read_files(root):
     }
 
 
+def read_data_files(root):
+    """Return the files that a repair must restore, so without the history that it extends."""
+    return {name: it for name, it in read_files(root).items() if name != layout.RESTORE_HISTORY}
+
+
 def read_bytes(root):
-    return {name: content for name, (content, _, _) in read_files(root).items()}
+    return {name: content for name, (content, _, _) in read_data_files(root).items()}
 
 
 def without_child():

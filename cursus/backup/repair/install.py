@@ -13,15 +13,17 @@ from typing import Final
 
 from cursus import layout
 from cursus.backup import trees
-from cursus.backup.editing import EditError, locate_temporary, replace_file
+from cursus.backup.editing import EditError, locate_temporary, make_operation, replace_file
 from cursus.backup.repair.places import make_folder
 from cursus.console.progress import stage
 from cursus.evidence.fs.bad_blocks import read_with_zeros
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.read_buffer import read_exactly
+from cursus.evidence.live_copy import name_current_backup
 from cursus.evidence.repair.originals import RepairedLog
 from cursus.evidence.repair.plan import Repair
 from cursus.evidence.scan.vectorized import scan_segment
+from cursus.formats.history import Operation
 from cursus.formats.segment import compaction_marker
 from cursus.host.access import find_log_owner
 from cursus.host.attributes import Attributes
@@ -29,7 +31,9 @@ from cursus.host.mounts import nearest_existing
 from cursus.host.room import shares_free_space
 from cursus.replay.changed_records import ChangedRecords, open_checksums
 from cursus.replay.interfaces import ByteSource, Evidence
+from cursus.replay.record_counts import count_without_markers
 from cursus.storage.disk.durable import Durable, discard
+from cursus.storage.metadata.history_file import HistoryFile
 
 _CHUNK_BYTES: Final = 1 << 20
 #: The errors of a file system or a pair of them on which this hard link is not possible.
@@ -57,25 +61,51 @@ def install_logs(disk: Durable, evidence: Evidence, repair: Repair, archive: str
     for path in repair.outdated_indexes:  # first, because beside the whole log it looks like damage
         disk.unlink(os.path.join(evidence.log_dir, path))
         trees.sync_folders(disk, os.path.join(evidence.log_dir, os.path.dirname(path)))
+    history = HistoryFile(disk, evidence.log_dir)
     for log in logs:
         if log.marker:
             _install_marker(disk, os.path.join(evidence.log_dir, log.entry.path), log.entry.size)
-            continue
-        with stage(f"repairing {log.entry.path}"):
-            path = os.path.join(evidence.log_dir, log.entry.path)
-            if log.had_file:
-                _archive_log(disk, evidence, log.entry.path, archive)
-            model = os.lstat(path if log.had_file else layout.checksums_of_log(path))
-            with replace_file(disk, path, model) as file:
-                with repair.view.open(log.entry.path) as source:
-                    for position, length in _list_chunks(source):
-                        file.append(read_exactly(source, length, position))
-                disk.set_modified(file.path, log.entry.mtime_ns)
-                file.fsync()
-                _verify_log(repair, log, file.path)
-            trees.sync_folders(disk, os.path.dirname(path))
+        else:
+            with stage(f"repairing {log.entry.path}"):
+                _install_log(disk, evidence, repair, log, archive)
+        history.append([_describe_repair(repair, log, archive)])
     if not logs:  # an earlier run may have been interrupted just before its last sync
         trees.sync_folders(disk, evidence.log_dir, {topic for topic, _ in repair.plan.partitions})
+
+
+def _install_log(
+    disk: Durable, evidence: Evidence, repair: Repair, log: RepairedLog, archive: str
+) -> None:
+    path = os.path.join(evidence.log_dir, log.entry.path)
+    if log.had_file:
+        _archive_log(disk, evidence, log.entry.path, archive)
+    model = os.lstat(path if log.had_file else layout.checksums_of_log(path))
+    with replace_file(disk, path, model) as file:
+        with repair.view.open(log.entry.path) as source:
+            for position, length in _list_chunks(source):
+                file.append(read_exactly(source, length, position))
+        disk.set_modified(file.path, log.entry.mtime_ns)
+        file.fsync()
+        _verify_log(repair, log, file.path)
+    trees.sync_folders(disk, os.path.dirname(path))
+
+
+def _describe_repair(repair: Repair, log: RepairedLog, archive: str) -> Operation:
+    copies = dict.fromkeys(name_current_backup(it.copy.log_dir) for it in log.ranges if it.copy)
+    source = ", ".join(copies) or None
+    if log.marker:
+        return make_operation("repair", *log.key, files=[log.marker.entry.path], source=source)
+    return make_operation(
+        "repair",
+        *log.key,
+        records=sum(
+            count_without_markers(repair.plan, it.key, it.first, it.last, it.records)
+            for it in log.ranges
+        ),
+        offsets=[(it.first, it.last) for it in log.ranges],
+        source=source,
+        archive=archive if log.had_file else None,
+    )
 
 
 def _install_marker(disk: Durable, log: str, size: int) -> None:

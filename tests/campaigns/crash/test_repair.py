@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from contextlib import nullcontext
 
 import pytest
 from support.repairs import (
@@ -19,18 +20,28 @@ from support.repairs import (
 
 from campaigns.crash.harness import read_tree, write_tree
 from campaigns.crash.replacing import Killed, Mirror, failing, states_of
+from cursus import layout
 from cursus.backup.repair.request import Request
 from cursus.backup.repair.run import run_repair
+from cursus.formats import history
 from cursus.storage.disk.durable import Durable
 
 __all__ = ["here", "made"]  # fixtures
 
 pytestmark = pytest.mark.slow
 
+HISTORY = f"log/{layout.RESTORE_HISTORY}"
+
 
 def read_data(tree, path):
     leaf = tree.get(str(path))
     return leaf and leaf.data
+
+
+def list_recorded(tree):
+    """Return the log of each line that records a repair."""
+    lines = (it for _, it in history.decode(read_data(tree, HISTORY) or b"") if it.kind == "repair")
+    return [(FIRST, SECOND, ACTIVE)[it.details["offsets"][0][0] // 10] for it in lines]
 
 
 class Scene:
@@ -59,19 +70,22 @@ class Scene:
     def count_repaired(self, tree):
         """Also require that nothing is lost."""
         for path, leaf in self.start.items():
-            if leaf and not path.endswith(".log"):
+            if leaf and not path.endswith(".log") and path != HISTORY:
                 assert read_data(tree, path) == leaf.data, f"{path} has changed"
         repaired = [log for log, whole in self.whole.items() if read_data(tree, log) == whole]
         for log in self.whole:
             place = f"archive/{log.relative_to('log')}" if log in repaired else log
             assert read_data(tree, place) == read_data(self.start, log), f"the old {log} is lost"
+        recorded = list_recorded(tree)
+        assert len(set(recorded)) == len(recorded), "a repair is recorded twice"
+        assert set(recorded) <= set(repaired), "a repair is recorded before it is durable"
         return len(repaired)
 
     def finish(self):
         self.run()
         tree = read_tree(self.root, locks=True)
         assert self.count_repaired(tree) == 3
-        added = sorted(path for path in tree.keys() - self.start.keys() if tree[path])
+        added = sorted(path for path in tree.keys() - {*self.start, HISTORY} if tree[path])
         assert added == [*(f"archive/orders/{it.name}" for it in (FIRST, ACTIVE)), str(SECOND)]
 
 
@@ -95,6 +109,9 @@ def test_a_power_cut_at_each_operation_leaves_each_log_old_or_whole(scene, size)
     states, end = states_of(mirror), len(mirror.system.trace)
     assert {scene.count_repaired(state.tree) for state in states} == {0, 1, 2, 3}
     assert {scene.count_repaired(state.tree) for state in states if state.last == end} == {3}
+    unrecorded = (scene.count_repaired(it.tree) - len(list_recorded(it.tree)) for it in states)
+    assert set(unrecorded) == {0, 1}
+    assert {len(list_recorded(state.tree)) for state in states if state.last == end} == {3}
     for state in states[:: size(5, 1)]:
         scene.reset_to(state.tree)
         scene.finish()
@@ -117,10 +134,12 @@ def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, size):
 def test_a_full_disk_at_each_operation_stops_the_command_and_a_second_run_finishes(scene, size):
     needing_space = {"create", "write", "mkdir", "link", "rename", "fsync"}
     scene.run((operations := []).append)
-    for at in range(0, sum(it.kind in needing_space for it in operations), size(3, 1)):
+    paths = [it.path for it in operations if it.kind in needing_space]
+    for at in range(0, len(paths), size(3, 1)):
         scene.reset_to(scene.start)
         full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        with pytest.raises(OSError, match="No space left"):
+        only_informs = all(it.endswith(HISTORY) for it in paths[at:])
+        with nullcontext() if only_informs else pytest.raises(OSError, match="No space left"):
             scene.run(failing(at, full, kinds=needing_space))
         tree = read_tree(scene.root, locks=True)
         scene.count_repaired(tree)

@@ -100,7 +100,7 @@ def below(tree, folder):
 
 def count_restores(tree):
     leaf = tree.get(f"log/{layout.RESTORE_HISTORY}")
-    return len([json.loads(it) for it in leaf.data.splitlines()]) if leaf else 0
+    return sum("restored_at" in json.loads(it) for it in leaf.data.splitlines()) if leaf else 0
 
 
 def storage(tree, folder):

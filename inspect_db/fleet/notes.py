@@ -18,7 +18,7 @@ from inspect_db.fleet.columns import EXPORTS, list_column_types
 from inspect_db.fleet.views import create_view, table_glob
 from inspect_db.schema import quote_name
 from inspect_db.sql.notes.record_times import describe_untimed, may_filter_by_time
-from inspect_db.sql.notes.table_limits import UNDONE_COMMITS, UNDONE_RECORDS
+from inspect_db.sql.notes.table_limits import UNDONE_COMMITS, UNDONE_OPERATIONS, UNDONE_RECORDS
 from inspect_db.sql.scope import EVERYTHING, Scope, read_statement_scope
 from inspect_db.syntax.lexer import words_of
 
@@ -196,7 +196,7 @@ def _report_restores(
     connection: duckdb.DuckDBPyConnection, folder: str, tables: Sequence[str], reads: Reads
 ) -> Iterator[str]:
     """Yield a note for each broker on which a restore has undone a part of what is read."""
-    limits = (UNDONE_COMMITS, UNDONE_RECORDS)
+    limits = (UNDONE_COMMITS, UNDONE_RECORDS, UNDONE_OPERATIONS)
     asked = [(limit, scope) for limit in limits for table, scope in reads if table in limit.tables]
     if not asked or "restores" not in tables:
         return

@@ -33,6 +33,7 @@ from inspect_db.fleet.columns import (
 )
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.sql.notes.gaps import Gap, summarise_gaps
+from inspect_db.sql.notes.table_limits import MISSING_OPERATIONS, UNRECORDED_OPERATIONS
 
 #: Rows are written when they take this much memory.
 GROUP_BYTES: Final = 48 << 20
@@ -73,6 +74,8 @@ def write(
             omissions.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
         elif coverage:
             omissions.append(f"all that is not in {coverage.evidence}")
+        limits = (it for it in (MISSING_OPERATIONS, UNRECORDED_OPERATIONS) if table in it.tables)
+        omissions += filter(None, (limit.describe(connection) for limit in limits))
         overflows: Counter[str] = Counter()
         names = ", ".join(f'"{name}"' for name in columns)
         try:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from cursus.console.display import shorten
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.history import Operation
 from cursus.formats.recovery.restore_history import Restore
 
@@ -37,8 +37,9 @@ def describe_operation(operation: Operation) -> str:
         case "offsets_reset" | "group_moved":
             return f"Moved{_list(' ', (f'partition {it}' for it in changes)) or ' no offset'}."
         case "repair":
-            counts = (_count(details.get(f"{noun}s"), noun) for noun in ("record", "file"))
-            return f"Repaired{_list(' ', filter(None, counts)) or ' the directory'}."
+            files = details.get("files")
+            paths = _list("", map(_show, files)) if isinstance(files, list) else ""
+            return f"Repaired {_count(details.get('records'), 'record') or paths or 'a file'}."
         case "records_kept":
             return f"Kept {_count(details.get('records'), 'corrupt record') or 'corrupt records'}."
         case "orphan_archived":
@@ -53,25 +54,24 @@ def describe_restore(restore: Restore) -> str:
 
 
 def _describe_removed(details: dict[str, Any]) -> str:
-    match details.get("offsets"):
-        case dict(offsets):
-            spans = (f"partition {_show(it)} {_show_span(span)}" for it, span in offsets.items())
-            text = _list(", which removed ", spans)
-        case _:
-            text = ""
-    groups = details.get("groups")
-    return text + _list(". This ended ", map(_show, groups if isinstance(groups, list) else ()))
+    offsets, groups, text = details.get("offsets"), details.get("groups"), ""
+    if isinstance(offsets, dict):
+        spans = (f"{_show_span(span)} of partition {_show(it)}" for it, span in offsets.items())
+        text += _list(", which removed ", spans)
+    if isinstance(groups, list):
+        text += _list(f". This ended the group{'s' * (len(groups) > 1)} ", map(_show, groups))
+    return text
 
 
 def _show_span(span: object) -> str:
     match span:
         case [int(start), int(end)]:
-            return f"from offset {_show(start)} to {_show(end - 1)}"
+            return format_range("offset", start, end - 1)
     return _show(span)
 
 
 def _count(number: object, noun: str) -> str:
-    return shorten(format_quantity(number, noun)) if isinstance(number, int) else ""
+    return format_quantity(number, noun) if isinstance(number, int) else ""
 
 
 def _list(prefix: str, items: Iterable[str]) -> str:

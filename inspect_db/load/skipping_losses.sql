@@ -55,6 +55,10 @@ cross join offset_losses as o
 where (o.group_name, o.topic, o.epoch_before, o.epoch_after)
     = (l.group_name, l.topic, l.epoch_before, l.epoch_after)
   and o.offset_after = o.offset_before
-  and coalesce(l.lasted_until, '') < l.came_back
+  and coalesce((
+      select recorded_new_log from returns as r
+      where (r.group_name, r.topic, r.epoch_before, r.epoch_after)
+          = (+o.group_name, +o.topic, +o.epoch_before, +o.epoch_after)
+  ), coalesce(l.lasted_until, '') < l.came_back)
   -- Small offsets are often equal by chance, so they count only if the other partitions agree.
   and (l.all_equal or o.offset_after >= 10)

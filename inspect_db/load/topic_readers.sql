@@ -4,7 +4,8 @@
 -- Truncating or deleting a topic ends all groups that are registered for it or have committed to it.
 -- So the topic kept its log from `since` to `until`. A group on a pattern counts only from its first
 -- commit. An epoch that has grown lasted until the next one. The time '9' is after all others.
-select t.topic, l.group_name, l.epoch, l.state, l.began, l.ended, l.last_commit, t.since,
+select t.topic, l.group_name, l.epoch, l.state, l.began, l.ended, l.last_commit, l.ended_by, t.since,
+    max(t.since, coalesce(l.last_commit, '')) as last_active,
     coalesce(l.grown_from, l.epoch) as first_epoch,
     case l.state
         when 'current' then '9'

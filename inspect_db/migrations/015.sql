@@ -1,5 +1,5 @@
 -- adds: _listed_topics lost_offsets operations
--- adds: group_lives(grown_from) removals topics(snapshot_retention)
+-- adds: group_lives(grown_from ended_by) removals topics(snapshot_retention)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted
 -- removes: record_count expected_next missing_offsets unreachable_records) lifecycle_records(length

@@ -1,10 +1,11 @@
 -- title: Largest forward steps
 -- question: Which commits advanced a group's offset the most?
 -- occasion: offsets and groups
--- answer: partition first_offset last_offset offsets kind
+-- answer: partition first_offset last_offset offsets kind reset
 -- how to read: The largest step is first. In each step, the group moved past the offsets from
---   `first_offset` to `last_offset`. An offset reset, which skips these records, looks the same on
---   disk as a fast consumer. The `kind` is `commit`, `first_commit` (the first of a partition,
+--   `first_offset` to `last_offset`. If `reset` is 1, the table `operations` records its last commit
+--   as an offset reset. Any other reset looks the same on disk as a fast consumer.
+--   The `kind` is `commit`, `first_commit` (the first of a partition,
 --   counted from where the group started), or `several_commits` if the commits in between are no
 --   longer on disk. `removed` counts the offsets of the step that are before the current log start.
 --   It is null for an earlier life of the group, which may have read an earlier log. Setting
@@ -159,8 +160,13 @@ described as (
 select topic, partition, first_offset, last_offset, offsets, kind, committed_at, epoch, revision,
     removed, file_id, position,
     early and removed is offsets as at_start,
-    early and removed is not offsets and kind <> 'commit' as may_be_start
-from described
+    early and removed is not offsets and kind <> 'commit' as may_be_start,
+    exists (
+        select 1 from operations as o
+        where (o.group_name, o.revision, +o.topic, o.epoch) = (:group, d.revision, d.topic, d.epoch)
+          and +o.kind = 'offsets_reset' and o.at >= d.committed_at
+    ) as reset
+from described as d
 where offsets >= max(:min_step, 1)
 order by offsets desc, epoch desc, revision desc, topic, partition
 limit :limit

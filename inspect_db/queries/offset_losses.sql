@@ -15,7 +15,8 @@
 --   where it stood. Groups with two offset histories are not included. The `disputed_offsets`
 --   query shows these groups. If the
 --   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any
---   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. A group
+--   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. The
+--   cause comes from the table `operations`, and is inferred only where that lacks it. A group
 --   that has grown with its topic has lost nothing. Only commits count, and not the offsets at which
 --   a new group starts.
 -- if commits are missing: A loss among these commits is not shown

@@ -17,9 +17,7 @@
 -- parameter order: Which event is first: newest or oldest. (default newest)
 select
     at,
-    event,
-    who,
-    topic,
+    event, who, topic,
     epoch, revision,
     initialisation,
     outcome,

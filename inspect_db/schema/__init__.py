@@ -125,6 +125,17 @@ def _expand_begins_batch(group: str, ended: str, last_commit: str, window: str) 
     )
 
 
+def _expand_next_reset(topic: str, time: str) -> str:
+    """Return SQL for the time of a topic's first recorded truncation or deletion from ``time`` on.
+
+    A column needs its table's name here.
+    """
+    return (
+        f"(select min(reset.at) from operations as reset where reset.topic = {topic} and "
+        f"reset.kind in ('topic_truncated', 'topic_deleted') and reset.at >= {time})"
+    )
+
+
 def _expand_is_default_group(name: str) -> str:
     """Return the SQL of ``keys.is_default_group``."""
     return f"({name} = 'default-group' or {name} glob 'default-group@*')"
@@ -150,6 +161,7 @@ _MACROS: Final[dict[str, Callable[..., str]]] = {
     "is_start": _expand_is_start,
     "life": _expand_life,
     "begins_batch": _expand_begins_batch,
+    "next_reset": _expand_next_reset,
     "is_default_group": _expand_is_default_group,
     "is_in_history": _expand_is_in_history,
     "include": read_sql_script,

@@ -62,9 +62,13 @@ class GroupEpoch:
 
 
 class World:
-    """Its clock also gives the files their times. ``pause`` seconds pass after each action."""
+    """Its clock also gives the files their times. ``pause`` seconds pass after each action.
 
-    def __init__(self, directory, pause=60):
+    Until it is ``recorded``, it keeps no history of operations, so the inspector must infer them.
+    """
+
+    def __init__(self, directory, pause=60, *, recorded=False):
+        self.recorded, self.history = recorded, directory / layout.RESTORE_HISTORY
         self.directory, self.pause, self.now = directory, pause, BEGIN
         self.events, self.group_epochs, self.live = [], [], {}
         #: For each topic, the start and end of each partition.
@@ -84,6 +88,8 @@ class World:
     def _do(self, topic, kind, call, ended=()):
         begin = self._time()
         call()
+        if not self.recorded:
+            self.history.unlink(missing_ok=True)
         for entry in os.scandir(self.directory / topic) if topic in self.logs else ():
             if entry.stat().st_mtime_ns > self.now:
                 os.utime(entry, ns=(self.now, self.now))

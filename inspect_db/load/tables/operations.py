@@ -56,7 +56,7 @@ def _convert_operation(operation: Operation) -> Row:
 
 
 def _convert_restore(restore: Restore) -> Row:
-    moved = _clean(getattr(restore, "moved_groups", None))
+    moved = _clean(restore.moved_groups)
     return {
         "at": timestamps.from_datetime(restore.restored_at),
         "kind": restore.kind,

@@ -22,13 +22,14 @@ Values = Mapping[str, SqlValue]
 
 #: The notes on events that leave no trace in a log directory.
 RESET_LOOKS_LIKE_PROGRESS: Final = (
-    "an offset reset, which skips records, looks the same on disk as a fast consumer."
+    "unless it was recorded, an offset reset, which skips records, looks the same on disk as a "
+    "fast consumer."
 )
 RESET_MAY_HAVE_SKIPPED: Final = (
     "an offset reset may have skipped more records. See the query forward_steps."
 )
 DELETIONS_CAN_BE_MISSING: Final = (
-    "only tombstones of groups show a deletion, so events can be missing."
+    "unless it was recorded, only tombstones of groups show a deletion, so events can be missing."
 )
 #: One row for each row of the full result of ``keys_with_most_versions``. Removing the limit from
 #: that query does not give this.

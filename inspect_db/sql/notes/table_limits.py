@@ -201,7 +201,23 @@ class _RestoreLimit(Limit):
             restores += found if scope.until is None else found[::-1]
         note = describe_restores(list(dict.fromkeys(restores)))
         prefix = "" if schema == "main" else f"{schema}: "
-        return note and IncompleteNote(prefix + note, misleads=True)
+        return note and IncompleteNote(prefix + self.text + note, misleads=True)
+
+
+@dataclass(frozen=True, slots=True)
+class _GeneralLimit(Limit):
+    """Its SQL selects the sentences of the note. The ``text`` only tells it from other limits."""
+
+    def describe_all(
+        self,
+        connection: SqlConnection,
+        asked: Sequence[tuple[Limit, Scope]],
+        schema: str,
+        quoted: frozenset[str] = frozenset(),
+    ) -> str | None:
+        rows = (row for it, scope in asked for row in _select(connection, it.sql, scope, schema))
+        note = " Also, ".join(dict.fromkeys(sentence for (sentence,) in rows))
+        return IncompleteNote(note if schema == "main" else f"{schema}: {note}") if note else None
 
 
 def _read_sql(name: str) -> str:
@@ -305,6 +321,25 @@ UNDONE_RECORDS: Final = replace(
         *("journal_records", "transaction_history", "transaction_outcomes"),
     ),
     kinds=("restore", "rollback"),
+)
+UNDONE_OPERATIONS: Final = replace(
+    UNDONE_RECORDS, tables=("operations",), queries=(), text="operations can be missing, because "
+)
+MISSING_OPERATIONS: Final = _GeneralLimit(
+    tables=("operations", "events"),
+    queries=("timeline", "topic_history", "forward_steps"),
+    sql=_read_sql("missing_operations"),
+    text="missing operations",
+)
+UNRECORDED_OPERATIONS: Final = replace(
+    MISSING_OPERATIONS, tables=("operations",), queries=(), sql=_read_sql("unrecorded_operations")
+)
+_MISSING_TOPIC_OPERATIONS: Final = Limit(
+    tables=("operations",),
+    queries=(),
+    sql=_read_sql("missing_topic_operations"),
+    text="the history lacks operations on topic{s} {names}. Upstream Cursus and releases before "
+    "0.34.0 record none. The query topic_history infers some.",
 )
 #: The revisions of a transactional ID begin with 1.
 REWRITTEN_JOURNAL: Final = Limit(
@@ -445,6 +480,10 @@ _LOST_PARTITIONS: Final = Limit(
 LIMITS: Final = (
     UNDONE_COMMITS,
     UNDONE_RECORDS,
+    UNDONE_OPERATIONS,
+    MISSING_OPERATIONS,
+    UNRECORDED_OPERATIONS,
+    _MISSING_TOPIC_OPERATIONS,
     _ORPHANS,
     _UNKNOWN_CAUSES,
     _SKIPPED_RECORDS,

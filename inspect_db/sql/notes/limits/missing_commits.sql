@@ -2,5 +2,5 @@
 select distinct group_name
 from (@include(sql/notes/limits, _history_gaps.sql)) as gaps
 where @include(sql/notes/limits, _is_in_span.sql)
-  and coalesce(:kind not in ('transaction', 'abort'), true)
+  and coalesce(:kind not in ('transaction', 'abort', 'operation'), true)
 order by group_name

@@ -1,0 +1,259 @@
+"""Queries use the history of operations before any inference, and say what it lacks."""
+
+import json
+from contextlib import closing
+from random import Random
+
+import pytest
+from support.topic_epochs import World, run_random_actions
+
+import inspect_db
+from cursus.formats.history import Actor
+from inspect_db.failure import Failure
+
+AT = '{"at":"2027-01-05T09:30:00Z",'
+SAME_LOG = (
+    "The group began again without its offsets, so it can get every record before offset 12 again."
+)
+NEW_LOG = (
+    "The group began again in a new log, as the table operations shows. The files do not show "
+    "whether producers sent the earlier records again."
+)
+
+
+@pytest.fixture
+def world(tmp_path):
+    with closing(World(tmp_path / "data", recorded=True)) as made:
+        yield made
+
+
+def build(world, source=None):
+    world.close()
+    inspect_db.build(source or world.directory, world.directory.with_name("a.db"), jobs=1)
+    return inspect_db.open(world.directory.with_name("a.db"))
+
+
+def list_events(database, *columns):
+    rows = database.query("topic_history", topic="t").dicts()
+    return [tuple(row[it] for it in ("event", "certainty", *columns)) for row in rows]
+
+
+def read_twelve(world):
+    world.send("t", 0, 12)
+    world.register("g", "t")
+    world.read("g", 0, 12)
+
+
+def drop_lines(world, kind):
+    lines = world.history.read_text().splitlines(keepends=True)
+    world.history.write_text("".join(it for it in lines if json.loads(it)["kind"] != kind))
+
+
+def test_a_deleted_topic_has_its_whole_history(world):
+    world.create("t")
+    read_twelve(world)
+    change = world.storage.inner.lifecycle.alter_topic
+    world.storage._loop.run(change("t", {"retention_bytes": 1}, by=Actor(principal="ada")))
+    world.create("t", 2)
+    world.truncate("t")
+    world.delete("t")
+    with build(world) as database:
+        assert list_events(database, "why") == [
+            (
+                "created",
+                "certain",
+                "Created the topic with partitions = 1 and retention_bytes = 2500.",
+            ),
+            ("changed", "certain", "Changed retention_bytes from 2500 to 1."),
+            (
+                "grown",
+                "certain",
+                "Changed partitions from 1 to 2 and retention_bytes from 1 to 2500.",
+            ),
+            (
+                "truncated",
+                "certain",
+                "Truncated the topic, which removed offsets 0 to 11 of partition 0. "
+                "This ended the group g.",
+            ),
+            ("group_ended", "certain", "The truncation or deletion of the topic ended it."),
+            ("deleted", "certain", "Deleted the topic."),
+        ]
+        assert list_events(database, "actor", "old_values", "new_values")[1][2:] == (
+            *("ada", '{"retention_bytes":2500}', '{"retention_bytes":1}'),
+        )
+        assert not database.sql("select * from operations").notes
+
+
+def test_only_the_history_names_a_deleted_topic_without_groups(world):
+    world.create("t")
+    world.delete("t")
+    with build(world) as database:
+        assert list_events(database) == [("created", "certain"), ("deleted", "certain")]
+        events = database.query("timeline", topic="t", kind="operation").dicts()
+        assert [it["event"] for it in events] == ["topic_deleted", "topic_created"]
+
+
+@pytest.mark.parametrize(
+    ("actions", "expected"),
+    [
+        ("leave", ("group_deleted", 12, None, SAME_LOG)),
+        ("truncate", ("topic_truncated", None, 12, NEW_LOG)),
+        ("delete create", ("topic_recreated", None, 12, NEW_LOG)),
+        ("leave truncate", ("group_deleted", None, 12, NEW_LOG)),
+    ],
+)
+def test_a_loss_has_its_recorded_cause(world, actions, expected):
+    world.create("t")
+    world.truncate("t")  # inference would take this for the end of the group
+    read_twelve(world)
+    for action in actions.split():
+        world.delete_group("g") if action == "leave" else getattr(world, action)("t")
+    read_twelve(world)
+    sql = "select cause, repeated_at_most, possibly_skipped, explanation from offset_losses"
+    with build(world) as database:
+        assert database.sql(sql).rows == [expected]
+
+
+def test_what_an_earlier_release_did_is_inferred(world):
+    world.recorded = False
+    world.create("t")
+    read_twelve(world)
+    world.register("h", "t")
+    world.delete("t")
+    world.create("t")
+    world.recorded = True
+    world.truncate("t")
+    world.truncate("t")
+    read_twelve(world)
+    with build(world) as database:
+        assert list_events(database) == [
+            ("recreated", "probably"),
+            *[("group_ended", "certain")] * 2,
+            *[("truncated", "certain")] * 2,
+        ]
+        assert database.sql("select cause from offset_losses").rows == [("topic_recreated",)]
+        (note,) = database.sql("select * from operations").notes
+        assert note.startswith('the history lacks operations on topic "t".')
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("topic_changed", ("changed", "certain", "12:26", "12:28")),
+        ("topic_truncated", ("truncated", "certain", "12:27", "12:29")),
+        ("topic_deleted", ("deleted", "certain", "12:28", "12:30")),
+    ],
+)
+def test_a_step_in_the_revision_shows_a_missing_line(world, kind, expected):
+    world.create("t")
+    world.create("t", 2)
+    world.truncate("t")
+    world.delete("t")
+    world.create("t")
+    drop_lines(world, kind)
+    with build(world) as database:
+        rows = list_events(database, "not_before", "not_after", "position")
+    assert [(*it[:2], it[2][11:16], it[3][11:16]) for it in rows if it[4] is None] == [expected]
+
+
+def test_a_forward_step_is_a_reset_if_one_is_recorded(world):
+    world.create("t")
+    world.send("t", 0, 12)
+    world.register("g", "t")
+    world.read("g", 0, 2)
+    world.storage.reset_offsets("g", "t", {0: 12})
+    with build(world) as database:
+        steps = database.query("forward_steps", group="g").dicts()
+        assert [(it["offsets"], it["reset"]) for it in steps] == [(10, 1), (2, 0)]
+        sql = "select description from events where event = 'offsets_reset'"
+        assert database.sql(sql).rows == [("Moved partition 0 from 2 to 12.",)]
+
+
+def test_edited_lines_give_valid_rows(world):
+    deep = "[" * 1500 + "]" * 1500
+    lines = (
+        '"kind":"topic_changed","topic":"t","old":{"a":NaN},"new":{"a":"\\ud800","b":1e999}}',
+        f'"kind":"topic_changed","topic":"t","new":{{"a":{deep}}},"epoch":{10**30}}}',
+        '"kind":"topic_deleted","topic":"t","details":{"offsets":7,"group_epochs":[[1]]}}',
+        f'"kind":"repair","partition":{10**30},"details":{{"records":"x","source":3}}}}',
+        f'"kind":"offsets_reset","new":{json.dumps(dict.fromkeys(range(1000), 1))}}}',
+    )
+    world.history.write_text("".join(f"{AT}{it}\n" for it in lines))
+    sql = """select description from operations
+        where json_valid(coalesce(old_values, 0)) and json_valid(coalesce(new_values, 0))"""
+    moved = ", ".join(f"partition {it} from none to 1" for it in range(5))
+    with build(world) as database:
+        assert [it for (it,) in database.sql(sql).rows] == [
+            "Changed a from none to \\ud800 and b from none to none.",
+            "Changed a from none to [[[[[[[null]]]]]]].",
+            "Deleted the topic.",
+            "Repaired a file.",
+            f"Moved {moved} and 995 more.",
+        ]
+        assert ("deleted", "certain") in list_events(database)
+
+
+@pytest.mark.parametrize(
+    ("line", "note"),
+    [
+        (
+            AT + '"kind":"forgotten"}',
+            "the history was full, and has dropped operations up to 2027-01-05T09:30:00Z.",
+        ),
+        (
+            '{"restored_at":"2027-01-05T09:30:00Z","went_back_to":"2027-01-04T00:00:00Z",'
+            '"source":"/backup","archive":null}',
+            "operations can be missing, because a restore has undone all records and commits from "
+            "2027-01-04T00:00:00Z to 2027-01-05T09:30:00Z. No archive has them, because the "
+            "directory was empty.",
+        ),
+        (
+            "{",
+            "operations can be missing, because a part of restores+history.jsonl cannot be read.",
+        ),
+    ],
+)
+def test_a_note_says_why_operations_are_missing(world, line, note):
+    world.create("t")
+    world.history.write_text(f"{line}\n{world.history.read_text()}")
+    with build(world) as database:
+        assert list(database.sql("select * from operations").notes) == [note]
+        later = database.sql("select * from operations where at >= '2027-02-01'")
+        assert list(later.notes) == [note] * (line == "{")
+
+
+def test_a_database_of_one_topic_has_no_operations(world):
+    world.create("t")
+    with build(world, world.directory / "t") as database, pytest.raises(Failure, match="one topic"):
+        database.sql("select * from operations")
+
+
+@pytest.mark.slow
+@pytest.mark.sample(every=10)
+@pytest.mark.parametrize("seed", range(40))
+def test_the_recorded_part_of_a_history_equals_the_ledger(world, seed):
+    random, world.recorded = Random(seed), False
+    run_random_actions(world, random, 80 * (seed % 2))
+    world.recorded, first = True, len(world.events)
+    run_random_actions(world, random, 120)
+    if seed % 4 > 1:
+        world.compact_offsets()
+    since = world.events[first].begin
+    with build(world) as database:
+        for topic in "ab":
+            done = [it for it in world.events[first:] if it.topic == topic]
+            rows = database.query("topic_history", topic=topic).dicts()
+            rows = [
+                it for it in rows if not seed % 2 or (it["at"] or it["not_before"] or "") > since
+            ]
+            assert [(it["event"], it["certainty"]) for it in rows if not it["group_name"]] == [
+                (it.kind, "certain")
+                for it in done
+                if it.kind in {"created", "grown", "truncated", "deleted"}
+            ]
+            assert sorted(
+                (it["group_name"], it["epoch"])
+                for it in rows
+                if it["position"] is not None and it["group_name"]
+            ) == sorted((life.group, life.epoch) for it in done for life in it.ended)

@@ -7,12 +7,10 @@ terminal prompt or from a pipe.
 import re
 import sys
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
-from difflib import get_close_matches
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import click
-lazy import apsw
 lazy from prompt_toolkit import PromptSession
 lazy from prompt_toolkit.completion import WordCompleter
 
@@ -34,9 +32,9 @@ lazy from inspect_db.cli.query_source import QuerySource
 lazy from inspect_db.schema import schema_objects
 lazy from inspect_db.sql import catalogue, functions
 lazy from inspect_db.sql.catalogue import QueryError
+lazy from inspect_db.sql.script import Splitter, has_only_comments, split_parameters
 lazy from inspect_db.sql.session import AnyQuery, run_query
 lazy from inspect_db.sql.user_tables import list_user_tables, read_columns
-lazy from inspect_db.syntax.lexer import end_comments
 
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",
@@ -59,11 +57,6 @@ _SQL_WORDS: Final = (
     *("select", "from", "where", "group", "by", "order", "limit", "and", "or", "not"),
     *("null", "join", "left", "on", "as"),
 )
-#: Only white space and comments.
-_NO_STATEMENT: Final = re.compile(r"(?>\s|--[^\r\n]*|/\*.*?\*/)*", re.DOTALL)
-#: The start of a parameter of ``.query``.
-_PARAMETER: Final = re.compile(r"(?<!\s)\s+(?P<flag>-p\s+)?(?P<name>\w+)=")
-_AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
 #: Spaces, dashes and quotes from word processors and web pages. SQLite takes them for letters.
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\u202f\u3000]")
 
@@ -104,7 +97,7 @@ class Shell:
     """Runs SQL statements and the commands of the shell."""
 
     def __init__(self, source: QuerySource) -> None:
-        self.pending_sql = ""
+        self.splitter = Splitter()
         self.failed = False
         self._source = source
         self._form: Format = "table"
@@ -113,36 +106,25 @@ class Shell:
         """Run all statements and commands in ``lines``. Stop at the line ``exit``."""
         for line in lines:
             word = next(iter(line.split()), "").rstrip(";").lower()
-            if self.pending_sql:
+            if self.splitter.pending:
                 # The word can be the name of a column, so it stays a part of the statement.
                 self._add_line(line)
-                if self.pending_sql and word in _EXIT | _HELP and sys.stdin.isatty():
+                if self.splitter.pending and word in _EXIT | _HELP and sys.stdin.isatty():
                     print_message("note: a statement is open. End it with ; or press Ctrl-C.")
             elif word in _EXIT:
                 return
             elif word in _HELP:
                 self._execute(".help")
-            elif word.startswith("."):
-                self._execute(line.strip())
             else:
                 self._add_line(line)
-        if self.pending_sql:
-            self._execute(self.pending_sql)
+        if self.splitter.pending:
+            self._execute(self.splitter.pending)
 
     def _add_line(self, line: str) -> None:
-        """Add a line of SQL, and run each statement that ends in it."""
-        for part in _AFTER_SEMICOLON.split(line if line.endswith("\r") else f"{line}\n"):
-            self.pending_sql += part
-            try:
-                complete = apsw.complete(end_comments(self.pending_sql))
-            except UnicodeEncodeError:
-                complete = True  # the error is reported when the statement runs
-            if complete:
-                self._execute(self.pending_sql)
-                self.pending_sql = ""
-        # Blank lines and comments begin no statement, so a command can follow them.
-        if _NO_STATEMENT.fullmatch(self.pending_sql):
-            self.pending_sql = ""
+        """Add a line, and run each statement or command that ends in it."""
+        for piece in self.splitter.add_line(line):
+            if not has_only_comments(piece):
+                self._execute(piece)
 
     def _execute(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
@@ -164,15 +146,6 @@ class Shell:
         name = "" if isinstance(query, str) else query.name
         write_query_result(result, self._form, full_table_option=".wide", name=name)
 
-    def _run_named_query(self, name: str, parameter_text: str) -> None:
-        query = catalogue.get_query_or_table(name)
-        if isinstance(query, catalogue.Table):
-            parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
-        else:
-            parameter_names = [item.name for item in query.parameters]
-        values = _parse_query_parameters(parameter_text, parameter_names) if parameter_text else {}
-        self._run_query(query, values)
-
     def _run_command(self, line: str) -> None:
         name, *words = line.split()
         match name, *words:
@@ -190,10 +163,10 @@ class Shell:
                 list_queries()
             case ".queries", query:
                 describe_query(catalogue.get(query))
-            case ".query", query, *parameter_words:
-                # A value keeps its spaces, so the words cannot be joined again.
-                parameter_text = line.split(maxsplit=2)[2] if parameter_words else ""
-                self._run_named_query(query, parameter_text)
+            case ".query", query, *_:
+                table_or_query = catalogue.get_query_or_table(query)
+                words = split_parameters(line, lambda note: print_message(f"note: {note}"))
+                self._run_query(table_or_query, parse_parameters(words))
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
                 print_message("all columns" if self._form == "wide" else "only what fits")
@@ -205,29 +178,6 @@ class Shell:
                 raise click.UsageError(f"{name} takes no argument")
             case _:
                 raise click.UsageError(f"no command {name}; .help lists the commands")
-
-
-def _parse_query_parameters(text: str, parameter_names: Sequence[str]) -> dict[str, str]:
-    """Parse the parameters of ``.query``. A value can contain spaces without quotes.
-
-    For example, ``group=night shift topic=bills`` has the values ``night shift`` and ``bills``. A
-    value ends before the next ``name=`` that resembles one of the ``parameter_names``. A ``-p``
-    before a parameter is ignored, because users copy it from the description of a query.
-    """
-    words: list[str] = []
-    text = f" {text}"  # the pattern needs a space before the first parameter too
-    start = 0
-    for match in _PARAMETER.finditer(text):
-        name = match["name"][:80]
-        is_first = match.start() == 0
-        if is_first or match["flag"] or get_close_matches(name, parameter_names):
-            words.append(text[start : match.start()])
-            start = match.start("name")
-        else:
-            print_message(
-                f"note: there is no parameter {name}, so it is part of the previous value"
-            )
-    return parse_parameters([word.lstrip() for word in (*words, text[start:]) if word])
 
 
 def completion_words() -> list[str]:
@@ -270,8 +220,8 @@ def _read_terminal_lines(shell: Shell) -> Iterator[str]:
     )
     while True:
         try:
-            yield session.prompt("...> " if shell.pending_sql else "sql> ")
+            yield session.prompt("...> " if shell.splitter.pending else "sql> ")
         except KeyboardInterrupt:
-            shell.pending_sql = ""
+            shell.splitter.pending = ""
         except EOFError:
             return

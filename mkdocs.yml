@@ -72,6 +72,7 @@ nav:
           - docs/findings.md
           - docs/verdict-json.md
           - docs/inspector-reference.md
+          - docs/checkable-reports.md
           - docs/browser-reference.md
           - case.json reference: docs/case-reference.md
       - Recovery:

@@ -18,6 +18,7 @@ from inspect_db.sql.python_values import convert_for_query, convert_for_statemen
 from inspect_db.sql.session import QueryResult, execute, open_for_queries, run_query
 from inspect_db.syntax.lexer import column_keys
 from inspect_db.values import SqlValue
+lazy from inspect_db.sources import Source
 
 #: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.
 _ROWS_IN_REPR: Final = 3
@@ -88,7 +89,10 @@ class Database:
     """
 
     def __init__(
-        self, path: str, evidence: str | None = None, attached: Mapping[str, str] | None = None
+        self,
+        path: str,
+        evidence: str | Source | None = None,
+        attached: Mapping[str, str] | None = None,
     ) -> None:
         if attached and not hasattr(attached, "items"):
             raise argument_error("attached", attached, "a mapping from SQL names to paths")
@@ -101,7 +105,7 @@ class Database:
             raise QueryError(f"no query {name!r}; to run a statement, call sql() instead")
         converted = {key: convert_for_query(key, value) for key, value in parameters.items()}
         values = {key: value for key, value in converted.items() if value is not None}
-        return _fetch_result(run_query(self._connection, get_query_or_table(name), values))
+        return self._fetch(run_query(self._connection, get_query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
@@ -109,7 +113,10 @@ class Database:
         Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
         stored = {key: convert_for_statement(key, value) for key, value in values.items()}
-        return _fetch_result(run_query(self._connection, statement, stored, entered_as_text=False))
+        return self._fetch(run_query(self._connection, statement, stored, entered_as_text=False))
+
+    def _fetch(self, result: QueryResult) -> Answer:
+        return Answer(result.columns, list(result.rows), result.notes)
 
     @property
     def judgement(self) -> Judgement:
@@ -135,7 +142,3 @@ class Database:
 def iter_rows(database: Database, statement: str) -> Iterator[tuple[SqlValue, ...]]:
     """Yield the rows of one of our own statements, which can be too many for an :class:`Answer`."""
     return execute(database._connection, statement)[1]
-
-
-def _fetch_result(result: QueryResult) -> Answer:
-    return Answer(result.columns, list(result.rows), result.notes)

@@ -81,6 +81,7 @@ def commands(log_dir: Path, elsewhere: Path) -> Iterator[Command]:
     yield cli.run, ["build", where, "-o", index, "--update"], DONE
     yield cli.run, ["diff", where, index], frozenset({0, 3, 6})
     yield cli.run, ["export", where, "-o", str(elsewhere / "exported")], frozenset({0, 1, 6})
+    yield cli.run, ["report", where, "-o", str(elsewhere / "report.md")], INSPECTED
     yield cli.run, ["digest", index], DONE
     yield cli.run, ["metadata", index], DONE
     yield cli.run, ["queries"], DONE

@@ -54,6 +54,7 @@ OTHER_FILES = {
     "inspect_db/salvage/writing/output.py": "the new directory for what is saved",
     "inspect_db/sources/__init__.py": "the unpacked copy of an archive",
     "inspect_db/sources/archives.py": "an archive, which it opens with open_preserving_atime",
+    "inspect_db/report/evidence.py": "an archive, which it opens with open_preserving_atime",
     "inspect_db/recovery/checksum_files.py": "the new log directory",
     "inspect_db/recovery/finalise.py": "the new log directory",
     "inspect_db/recovery/work_dir.py": "the unfinished folder of a recovery",

@@ -206,6 +206,7 @@ INSPECTOR_ORDER = (
     "load",
     "opened models pages files diff fleet",
     "fixtures datasette",
+    "report",
     "cli __main__",
 )
 

@@ -44,6 +44,7 @@ COMMANDS = {
     ],
     "migration": ["inspect-db migrate old.db -o out/a.db"],
     "exports": ["inspect-db export log -o out", "inspect-db export log -o out/new"],
+    "report": ["inspect-db report log -o out/report.md"],
     "salvage": ["inspect-db salvage log -o out", "inspect-db salvage log -o out/new"],
     "recovery": [FLIP, "inspect-db recover log -o out/new"],
     "translation": [f"rm log/{layout.MANIFEST}", "inspect-db recover log -o out/new"],

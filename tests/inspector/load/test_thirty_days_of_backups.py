@@ -1,7 +1,8 @@
 """Thirty days of a broker with nightly backups, against a ledger.
 
 The engine rolls, compacts and deletes segments by its own timers, on a simulated clock. The ledger
-has what the application did. Each action has a second of its own, which identifies its record.
+has what the application and the operator did. Each action has a second of its own, which identifies
+its record.
 """
 
 import copy as copying
@@ -22,6 +23,7 @@ from typing import NamedTuple
 import pytest
 from support.broker_process import BrokerProcess
 from support.database_help import rows
+from support.operations_ledger import Action, by_partition, in_order, list_moves, read_actions
 from support.rides import copy, translating, zero
 from support.upkeep_help import HOUR, ManualMachine, store
 from support.warm_commands import warm_commands
@@ -88,14 +90,18 @@ class Restore(NamedTuple):
 
 @dataclass
 class Ledger:
-    """What the application did. A restore takes the ledger back with the log directory."""
+    """What was done. A restore takes the ledger back with the log directory."""
 
     entries: list = field(default_factory=list)
     losses: list = field(default_factory=list)
     restores: list = field(default_factory=list)
+    actions: list = field(default_factory=list)
 
     def find_last(self, group):
         return next((it for it in reversed(self.entries) if it.group == group), None)
+
+    def find_offsets(self):
+        return {it.group: it.offsets for it in self.entries}
 
 
 class Month:
@@ -113,13 +119,15 @@ class Month:
         self.ledgers = {}
         #: The first and last second of the recovery, and the backups from before it.
         self.recovery, self.before_recovery = ("", ""), set()
+        #: The same for the repair, whose command has the real clock too.
+        self.repaired = ("", "")
         monkeypatch.setattr(durable, "read_birth_ns", self.read_birth)
         monkeypatch.setattr(restore_line, "read_clock", self.read_clock)
         self.start()
         for topic, count in PARTITIONS.items():
-            self.storage.create_topic(topic, {"partitions": count})
+            self.create(self.tick(), topic, partitions=count)
         # An update gives way to a full build if more than half of a database changes.
-        self.storage.create_topic("fares", {"partitions": 1, "retention_hours": 24_000})
+        self.create(self.tick(), "fares", partitions=1, retention_hours=24_000)
         self.storage.publish("fares", 0, [Record(payload=b"fare" * 25)] * 3000)
         for group in TOPIC_OF:
             self.register(group)
@@ -212,9 +220,11 @@ class Month:
         last, topic, at = self.ledger.find_last(group), TOPIC_OF[group], self.tick()
         if with_topic:
             self.storage.delete_topic(topic)
-            self.storage.create_topic(topic, {"partitions": PARTITIONS[topic]})
+            self.note(at, "topic_deleted", topic, old={"partitions": PARTITIONS[topic]})
+            self.create(at, topic, partitions=PARTITIONS[topic])
         else:
             self.storage.delete_group(group)
+            self.note(at, "group_deleted", topic, group, old=by_partition(last.offsets))
         self.ledger.entries.append(Entry(at, TOMBSTONE, group, last.epoch + 1))
 
     def reset(self, group, *, with_topic=False):
@@ -226,6 +236,26 @@ class Month:
         self.ledger.losses.append(Loss(last, *self.ledger.entries[-2:], cause))
 
     # -- the operator ------------------------------------------------------------------------
+
+    def note(self, *action, **values):
+        self.ledger.actions.append(Action(*action, **values))
+
+    def create(self, at, topic, **settings):
+        self.storage.create_topic(topic, settings)
+        self.note(at, "topic_created", topic, new=settings)
+
+    def alter(self, topic, setting, old, new):
+        self.note(self.tick(), "topic_changed", topic, old={setting: old}, new={setting: new})
+        self.storage.alter_topic(topic, {setting: new})
+
+    def skip_rides(self, group):
+        """Reset a group past five rides that it has not read."""
+        last, at = self.ledger.find_last(group), self.tick()
+        end = self.storage.publish("rides", 0, [Record(payload=b"skipped")] * 5).stop
+        self.storage.reset_offsets(group, "rides", {0: end})
+        offsets = (end, *last.offsets[1:])
+        self.ledger.entries.append(Entry(at, COMMIT, group, last.epoch, last.revision + 1, offsets))
+        self.note(at, "offsets_reset", "rides", group, old={"0": end - 5}, new={"0": end})
 
     def start(self):
         self.store = self.broker.enter_context(store(self.log_dir, self.world, self.settings))
@@ -281,7 +311,10 @@ class Month:
         with replacement(str(self.log_dir), str(backup), archive) as it:
             it.execute()
         self.tick()
+        before = self.ledger.find_offsets()
         self.ledger = copying.deepcopy(self.ledgers[name_of(backup)])
+        self.note(at, "restore")
+        self.ledger.actions += list_moves(at, TOPIC_OF, before, self.ledger.find_offsets())
         kept = self.ledger.entries
         self.ledger.restores.append(
             Restore(at, str(backup), archive, kept[-1], entries[len(kept) :])
@@ -294,7 +327,11 @@ class Month:
         self.stop()
         for pattern in ("rides/partition_0_*.log", "__consumer_offsets/*.log"):
             zero(max(self.log_dir.glob(pattern), key=os.path.getsize), 1, 1)
+        began = format_second(time.time_ns())
         self.run("cursus repair --log-dir data --from backups --archive damaged --execute")
+        self.repaired = began, format_second(time.time_ns())
+        for topic in ("rides", "__consumer_offsets"):
+            self.note(began, "repair", topic)
         self.start()
 
     def set_segment_size(self, size):
@@ -323,10 +360,16 @@ class Month:
         offsets = defaultdict(tuple)
         for position in json.loads(Path(reset[1]).read_text())["positions"]:
             offsets[position["group"]] += (position["offset"],)
-        self.ledger = Ledger(restores=self.ledger.restores)  # the records still lack those spans
+        self.note(began, "recovery")
+        self.ledger.actions += list_moves(began, TOPIC_OF, self.ledger.find_offsets(), {})
+        # The records still lack the spans of the restores.
+        self.ledger = Ledger(restores=self.ledger.restores, actions=self.ledger.actions)
         for group in (it for it in TOPIC_OF if it in offsets):
             self.ledger.entries.append(Entry(began, REGISTRATION, group, 1))
             self.ledger.entries.append(Entry(began, COMMIT, group, 1, 1, offsets[group]))
+            new = by_partition(offsets[group])
+            values = {"old": dict.fromkeys(new), "new": new, "who": "127.0.0.1"}
+            self.note(began, "offsets_reset", TOPIC_OF[group], group, **values)
         self.tick()
         self.start()
         assert "`--new-series` if you use `--series`" in printed
@@ -384,7 +427,7 @@ WITHOUT_OFFSETS = {
 COMPARED = (
     *("offset_history", "offset_revisions", "lifecycle_epochs", "events", "group_lives"),
     *("offset_losses", "committed_offsets", "consumer_records", "history_backups", "history_gaps"),
-    "restores",
+    *("restores", "operations"),
 )
 
 
@@ -453,6 +496,20 @@ class Report:
                 for entry in (restore.kept, *inside, *later[:1]):
                     notes = database.query("offsets_at", moment=f"{entry.at}Z").notes
                     assert (restore.archive in str(notes)) == (entry in inside), (entry, notes)
+
+    def check_operations(self):
+        """The history equals the ledger, and the history of a topic adds no guess to it."""
+        month = self.month
+        found = read_actions(self.database, (month.recovery, month.repaired))
+        assert in_order(found) == in_order(month.ledger.actions)
+        with inspect_db.open(self.database) as database:
+            for topic in PARTITIONS:
+                answer = database.query("topic_history", topic=topic)
+                events = [dict(zip(answer.columns, it, strict=True)) for it in answer.rows]
+                assert {it["certainty"] for it in events} == {"certain"}, events
+                dated = {it["at"][:19] for it in events if it["event"] != "group_ended"}
+                own = (it for it in found if it.topic == topic and it.kind.startswith("topic_"))
+                assert dated >= {it.at for it in own}
 
     def check_other_views(self):
         identify = self.month.identify
@@ -572,6 +629,7 @@ class Inspector:
         assert set(report.outcomes) == set(map(str, backups + archives))
         assert set(report.counts.values()) == {1}
         report.check_restores()
+        report.check_operations()
         if not hides_rollback:
             report.check()
         updated = Report(month, running, "")
@@ -595,9 +653,6 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     inspector = Inspector(month, capsys)
     early_losses = {("audit", 3, "group_deleted"), ("search", 3, "topic_recreated")}
 
-    # With a single group, only a new log that is shorter than the old one shows a recreation.
-    month.storage.publish("clicks", 0, [Record(payload=b"x")] * 1000)
-
     # The first segments roll on day 7, and are compacted on day 9. One missed run loses nothing.
     month.work_all_day()
     month.live_until(2)
@@ -606,10 +661,20 @@ def test_the_history_of_thirty_days_agrees_with_the_ledger(month, capsys):
     month.reset("search", with_topic=True)
     month.live_until(5, missed={4})
     month.delete("mail")
+    month.skip_rides("notify")
+    month.alter("payments", "partitions", 1, 3)
     month.live_until(8)
     assert inspector.build().select("select sum(records) from history_backups") == [(0,)]
+    month.live_until(9, at_night=True)
+
+    # A retention that is lowered for one day destroys a segment, and the manifest forgets it.
+    month.alter("payments", "retention_hours", 0, 1)
+    month.work_all_day()
+    month.alter("payments", "retention_hours", 1, 0)
     month.live_until(10)
     report = inspector.build()
+    limits = report.select("select exceeded_limit from removals where topic = 'payments'")
+    assert limits == [("retention_hours=1",)]
     assert (report.missing, report.gaps) == (set(), [])
     assert set(report.list_losses()) == early_losses
     assert report.select("select count(*) from lifecycle_epochs where backup is not null") == [(5,)]

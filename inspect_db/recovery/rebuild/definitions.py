@@ -14,9 +14,9 @@ from cursus.console.terminal import format_quantity
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.formats.metadata import access_risks, manifest
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.metadata.topic_changes import settings_of
 from cursus.formats.recovery.expectations import Expectations, ExpectedTopic
 from cursus.formats.recovery.salvage_report import Salvaged
-from cursus.restore.topics import settings_of
 from cursus.settings.table import DEFAULTS
 from inspect_db.bootstrap.definitions import close_topic, infer_topics
 from inspect_db.failure import Failure

@@ -43,8 +43,9 @@ def contents(root):
 def test_a_replacement_archives_and_installs_every_byte():
     old, new = contents("log"), contents("backup")
     assert replace(*WHOLE)[0] == 0
-    os.remove(f"log/{layout.RESTORE_HISTORY}")
-    assert (contents("archive"), contents("log")) == (old, new)
+    installed = contents("log")
+    assert installed.pop(layout.RESTORE_HISTORY).startswith(new.pop(layout.RESTORE_HISTORY))
+    assert (contents("archive"), installed) == (old, new)
 
 
 def test_an_archive_of_zeros_does_not_permit_the_deletion():

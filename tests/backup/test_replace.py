@@ -117,7 +117,7 @@ def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
     assert {it for it in copiers if it.is_alive()} <= {threading.current_thread()}
     assert replace(*WHOLE)[0] == 0
     assert files("log", without=[LOCK, layout.RESTORE_HISTORY]) == files(
-        "backup", without=[layout.CHECKSUM_LIST]
+        "backup", without=[layout.CHECKSUM_LIST, layout.RESTORE_HISTORY]
     )
     assert files("archive") == old
 
@@ -131,7 +131,7 @@ def test_a_backup_goes_into_service_and_the_old_files_into_the_archive(way):
     assert replace(*WHOLE)[0] == 0
     assert (files("archive"), files("backup")) == (old, backup)
     assert files("volume", without=[LOCK, layout.RESTORE_HISTORY]) == files(
-        "backup", without=[layout.CHECKSUM_LIST]
+        "backup", without=[layout.CHECKSUM_LIST, layout.RESTORE_HISTORY]
     )
     assert [(it.st_ino, it.st_mode) for it in map(os.stat, ("log", f"log/{LOCK}"))] == kept
     assert (os.stat(f"archive/{LOG}").st_ino == inode) == (way == "rename")

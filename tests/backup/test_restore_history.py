@@ -183,6 +183,7 @@ def test_a_source_needs_no_readable_file(fault, monkeypatch):
             raise OSError(errno.EIO, "Input/output error")
         return real(file, *arguments)
 
+    Path("backup", NAME).unlink()
     if fault == "sector":
         Path("backup", NAME).write_bytes(line())
         monkeypatch.setattr(EvidenceFile, "pread", fail)

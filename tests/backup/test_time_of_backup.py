@@ -72,7 +72,8 @@ def test_a_restore_goes_back_to_the_last_record_or_commit(
     words = f"--log-dir={log_dir}", f"--with={backup}", f"--archive={tmp_path}/old", "--execute"
     status, said = replace(*words)
     assert status == 0, said
-    line = json.loads((log_dir / layout.RESTORE_HISTORY).read_text())
+    lines = (log_dir / layout.RESTORE_HISTORY).read_text().splitlines()
+    (line,) = (json.loads(it) for it in lines if "restored_at" in it)
     assert (line["went_back_to"], line["kind"]) == (expected, "restore")
 
 

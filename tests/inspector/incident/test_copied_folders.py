@@ -46,6 +46,12 @@ def get_texts(document):
     return " ".join(item["text"] for item in (*document["incidents"], *document["way_out"]))
 
 
+def assert_only_orphan_is_recorded(logs, before):
+    name, after = Path(layout.RESTORE_HISTORY), files(logs)
+    assert json.loads(after[name].removeprefix(before[name]))["kind"] == "orphan_archived"
+    assert after | {name: before[name]} == before
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("topic", ["rides", "payments", "carts", layout.INTERNAL_TOPIC])
 @pytest.mark.parametrize("age", ["old", "new"])
@@ -58,7 +64,7 @@ def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
     assert "record_identity_mismatch" in {item["code"] for item in document["findings"]}
     if (topic, age) == ("rides", "old"):
         follow_without_broker(document)
-        assert files(logs) == files(history / "new")
+        assert_only_orphan_is_recorded(logs, files(history / "new"))
 
 
 def test_a_copy_hides_no_damage_of_another_topic(logs):
@@ -138,7 +144,7 @@ def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_p
     assert figures(document) == {("rides.bak", "possibly_missing"): ("at_most", 30)}
     assert "Do not delete it" in get_texts(document)
     follow_without_broker(document)
-    assert files(logs) == before
+    assert_only_orphan_is_recorded(logs, before)
     assert read_saved(next(tmp_path.glob("*-saved"))) == RIDES
 
 

@@ -7,7 +7,7 @@ They have DuckDB's names, because a query needs them too, and must not wait for 
 from functools import cache
 from typing import Final, Literal
 
-from inspect_db.schema import SchemaObject, empty_database, schema_objects
+from inspect_db.schema import LARGE_VIEWS, SchemaObject, empty_database, schema_objects
 from inspect_db.schema.columns import TEXTS, column_kind
 
 ColumnType = Literal["varchar", "blob", "bigint", "ubigint", "decimal(38, 0)"]
@@ -19,8 +19,8 @@ RAW_SUFFIX: Final = "_raw"
 
 
 def list_exported_tables() -> dict[str, SchemaObject]:
-    """Return the tables and views to export. ``committed_records`` would double the size."""
-    return {name: value for name, value in schema_objects().items() if name != "committed_records"}
+    """Return the tables and views to export. The other views of records would multiply the size."""
+    return {k: v for k, v in schema_objects().items() if k == "records" or k not in LARGE_VIEWS}
 
 
 def _choose_type(name: str, declared: str) -> ColumnType:

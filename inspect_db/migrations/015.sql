@@ -1,4 +1,5 @@
 -- adds: _listed_topics lost_offsets operations
+-- adds: passed_records _passes _topic_groups
 -- adds: group_lives(grown_from ended_by) removals topics(snapshot_retention)
 -- removes: build(records_mode) topics(directory storage_partitions) partitions(internal
 -- removes: first_offset record_count segment_count deleted_count damaged) segments(deleted

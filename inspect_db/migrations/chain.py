@@ -67,6 +67,7 @@ def _migrate(copy: apsw.Connection, current: apsw.Connection, user_objects: User
     if needs_totals:
         copy.execute(read_sql_script("load", "totals.sql"))
         copy.execute(read_sql_script("load", "stalls.sql"))
+        copy.execute(read_sql_script("load", "passes.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
         # Before schema 15, reports gave groups only if they had no later records.

@@ -18,6 +18,7 @@ SUBJECTS: Final = {
     "003_transactions.sql": "Transactions, producers, checkpoints, and aggregates",
     "004_start.sql": "Findings, the start of a broker, and events",
     "007_later.sql": "Storage of later releases",
+    "009_passed.sql": "Groups and offsets",
 }
 #: The tables and views to begin with. ``consumer_lag`` has the figures of the query ``unread``.
 MAIN_TABLES: Final = (

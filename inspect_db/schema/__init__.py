@@ -200,7 +200,9 @@ def empty_database() -> Iterator[apsw.Connection]:
 
 #: The views with a row for each record.
 RECORD_VIEWS: Final = ("records", "committed_records")
-#: Their columns that come from the checksum files.
+#: The views that are too large to count or sort.
+LARGE_VIEWS: Final = (*RECORD_VIEWS, "passed_records")
+#: The columns of records that come from the checksum files.
 SLOT_COLUMNS: Final = ("appended_at", "checksum_state")
 #: Views that act as tables, each with its primary key. They accept inserts, but their rows are
 #: stored in a compact (packed) form in internal tables.

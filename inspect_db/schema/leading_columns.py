@@ -43,6 +43,8 @@ LEADING_COLUMNS: Final = {
     "lifecycle_epochs": "group_name epoch type topic written_at disposition",
     "offset_revisions": "group_name topic partition committed_offset committed_at epoch revision "
     "change disposition",
+    "passed_records": "group_name topic partition record_offset passed_at delay_seconds "
+    "at_most kind",
     "history_backups": "backup outcome records last_record_at",
     "history_gaps": "not_before not_after records",
     "journal_frames": "transactional_id state initialisation updated_at producer_epoch outcome",

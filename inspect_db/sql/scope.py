@@ -105,7 +105,9 @@ def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
 
 def read_statement_scope(sql: str, values: Mapping[str, object]) -> StatementScope:
     """Return what a statement with these parameter ``values`` certainly keeps to."""
-    reads = tuple((it.schema, it.table, _build_scope(it.facts)) for it in list_reads(sql, values))
+    reads = tuple(
+        (it.schema, it.table, _build_scope(it.table, it.facts)) for it in list_reads(sql, values)
+    )
     topics = {it.topic for _, table, it in reads if "topic" in schema_objects()[table].columns}
     # The other parameters are left out, because those of a table page differ for each page, and its
     # notes are cached by their scope.
@@ -117,10 +119,12 @@ def read_statement_scope(sql: str, values: Mapping[str, object]) -> StatementSco
     )
 
 
-def _build_scope(facts: frozenset[Fact]) -> Scope:
+def _build_scope(table: str, facts: frozenset[Fact]) -> Scope:
     fields = [(field, it) for it in sorted(facts, key=repr) for field in _FIELDS.get(it.column, ())]
     # No row has two names in one column, so either is right.
     names = {field: it.value for field, it in fields if it.kind == "name"}
+    if table == "passed_records":  # a commit can pass a record at any later time
+        facts = frozenset(it for it in facts if it.kind != "until")
     return Scope(
         topic=names.get("topic"),
         group=names.get("group"),

@@ -50,13 +50,15 @@ _GROUP_TABLES: Final = _split_names(
     "initial_offsets historical_offsets historical_partitions "
     "consumer_groups group_lives committed_offsets "
     "offset_losses offset_history group_partitions consumer_lag lifecycle_epochs offset_revisions "
-    "later_consumer_records later_consumer_items events"
+    "later_consumer_records later_consumer_items events passed_records"
 )
 _LOG_TABLES: Final = _ALL_TABLES - _JOURNAL_TABLES - _GROUP_TABLES - {"files", "damage"} | {
     "events"
 }
 #: These tables also need the files of a topic, if only to list them or to compute a lag.
-_ABOUT_LOGS: Final = _split_names("files damage committed_offsets group_partitions consumer_lag")
+_ABOUT_LOGS: Final = _split_names(
+    "files damage committed_offsets group_partitions consumer_lag passed_records"
+)
 #: These tables describe the files of a topic as they are, or list what the files have lost.
 _DESCRIBING_FILES: Final = _split_names(
     "files damage topics partitions segments checkpoints inventory orphan_directories "
@@ -70,7 +72,7 @@ _OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_s
 _OF_SNAPSHOTS: Final = _split_names("aggregate_snapshots aggregates")
 #: These tables keep their rows if a log loses records, but their columns count or find them.
 _COUNTING_RECORDS: Final = _split_names(
-    "group_partitions historical_partitions transaction_partitions staged_records"
+    "group_partitions historical_partitions transaction_partitions staged_records passed_records"
 )
 
 #: The incomplete tables by finding code, where the effect and path of a finding do not imply them.

@@ -64,7 +64,9 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 
 def notes_on_records(connection: SqlConnection, sql: str, attached: set[str]) -> Iterator[str]:
     """Yield a note for each database whose records a statement reads, if the build omitted some."""
-    sources = (it for it in tables_of(sql) if it[1] in {*_WITH_PAYLOADS, "appends"})
+    sources = (
+        it for it in tables_of(sql) if it[1] in {*_WITH_PAYLOADS, "appends", "passed_records"}
+    )
     for schema in dict.fromkeys(it for it, _ in sources if it == "main" or it in attached):
         ((records,),) = connection.execute(f'select records from "{schema}".build').fetchall()
         if records != "all":

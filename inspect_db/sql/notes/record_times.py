@@ -6,7 +6,7 @@ from typing import Final, Literal
 from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
-from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
+from inspect_db.schema import LARGE_VIEWS, SLOT_COLUMNS, SqlConnection
 from inspect_db.schema.unrecorded import is_unrecorded
 from inspect_db.sql.notes.table_limits import IncompleteNote
 from inspect_db.sql.scope import Scope
@@ -118,7 +118,9 @@ def notes_on_columns(
     needs_times = bool(uses) or (
         not {*SLOT_COLUMNS}.isdisjoint(words) and is_unrecorded(connection, "record times", schema)
     )
-    tables = {"appends", *(RECORD_VIEWS if needs_times else ())}
+    tables = {"appends", *(LARGE_VIEWS if needs_times else ())}
+    if "delay_seconds" in words:
+        tables.add("passed_records")
     scopes = list(dict.fromkeys(scope for table, scope in reads if table in tables))
     return _write_notes(connection, scopes, schema, is_filter="filter" in uses) if scopes else ()
 

@@ -253,7 +253,7 @@ def _has_any_topic(connection: SqlConnection, schema: str, names: frozenset[str]
 MISSING_COMMITS: Final = Limit(
     tables=(
         *("consumer_records", "snapshots", "snapshot_offsets", "snapshot_runs", "offset_history"),
-        *("offset_revisions", "group_lives", "events"),
+        *("offset_revisions", "group_lives", "events", "passed_records"),
     ),
     queries=("forward_steps", "group_lives", "offset_history", "offsets_at", "timeline"),
     sql=_read_sql("missing_commits"),
@@ -326,7 +326,7 @@ UNDONE_OPERATIONS: Final = replace(
     UNDONE_RECORDS, tables=("operations",), queries=(), text="operations can be missing, because "
 )
 MISSING_OPERATIONS: Final = _GeneralLimit(
-    tables=("operations", "events"),
+    tables=("operations", "events", "passed_records"),
     queries=("timeline", "topic_history", "forward_steps"),
     sql=_read_sql("missing_operations"),
     text="missing operations",
@@ -359,7 +359,7 @@ REMOVED_RECORDS: Final = Limit(
 )
 _REMOVED_APPLICATION_RECORDS: Final = replace(
     REMOVED_RECORDS,
-    tables=("committed_records", "appends", "producers", "producer_gaps"),
+    tables=("committed_records", "passed_records", "appends", "producers", "producer_gaps"),
     queries=(
         *("records_of_key", "payload_search", "keys_with_most_versions"),
         *("producer_gaps", "written_between"),

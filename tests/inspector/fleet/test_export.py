@@ -20,7 +20,11 @@ from cursus.formats import record
 from inspect_db.fleet import tables
 from inspect_db.schema import schema_objects
 
-EXPORTED = {name: it for name, it in schema_objects().items() if name != "committed_records"}
+EXPORTED = {
+    name: it
+    for name, it in schema_objects().items()
+    if name not in {"committed_records", "passed_records"}
+}
 
 HEALTHY = "small-healthy"
 ODD = ["values-at-the-edge", "group-names-hostile", "payloads-of-all-kinds"]

@@ -11,12 +11,15 @@ from inspect_db.datasette.responses import (
 )
 from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.datasette.views.topics import no_partition_error, parse_topic_partition
+from inspect_db.pages.consumers import delays
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
 from inspect_db.pages.storage.lost_offsets import find_lost
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
-from inspect_db.sql.notes.table_limits import REMOVED_RECORDS, UNDONE_RECORDS
+from inspect_db.sql.notes.table_limits import MISSING_COMMITS, REMOVED_RECORDS, UNDONE_RECORDS
+from inspect_db.sql.result_cache import run_cached
+from inspect_db.sql.scope import Scope
 from inspect_db.values import SIGNED_MAX, to_sql_name
 
 
@@ -100,7 +103,7 @@ def show_record(page: Page) -> Any:
             page.reader,
             *location,
             page.parse_query_number("item") or 0,
-            staged=page.may_view_optional_tables,
+            staged="staged_records" in page.viewable_tables,
             first_byte=page.parse_query_number("byte"),
         )
     except OverflowError:
@@ -108,13 +111,21 @@ def show_record(page: Page) -> Any:
     if document and document["record"]:
         note = single_record.describe_earlier_use(page.connection, document["record"])
         document["notes"] = [note] if note else []
-    gap = lost = None
+    gap = lost = missing_commits = None
+    may_view = set(delays.TABLES).issubset(page.viewable_tables)
+    if document and (record := document["record"]) and may_view:
+        document |= delays.list_passing_groups(page.connection, *location)
+        if any(it["at_most"] or not it["kind"] for it in document["passed_by"] or ()):
+            scope = Scope(topic=to_sql_name(record["topic"]), since=record["appended_at"])
+            missing_commits = run_cached(MISSING_COMMITS.describe, page.connection, scope)
     if document and (record := document["record"]) and not page.json:
         requested = page.parse_query_number("offset")
         gap = record_list.gap_before(page.connection, record, requested)
         offset = requested if gap else record["record_offset"]
         lost = find_lost(page.connection, to_sql_name(record["topic"]), record["partition"], offset)
-    return page.respond("record.html", document, gap=gap, lost=lost)
+    return page.respond(
+        "record.html", document, gap=gap, lost=lost, missing_commits=missing_commits
+    )
 
 
 def redirect_to_path(page: Page) -> Any:

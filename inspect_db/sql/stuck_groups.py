@@ -202,11 +202,14 @@ def _survey(connection: SqlConnection, group: SqlValue) -> Survey:
         if not (name in silent and silent[name].stands_out)
         if (it := judge.examine(name, topic, partition))
     ]
-    stuck = sorted(
-        [*silent.values(), *stalled],
-        key=lambda it: (not it.stands_out, _EVIDENCE.index(it.evidence), -it.unread),
-    )
+    stuck = sorted([*silent.values(), *stalled], key=_rank)
     return Survey(stuck, max(len(idle), len(unmoved)) <= MAX_EXAMINED)
+
+
+def _rank(it: Stuck) -> tuple[int, ...]:
+    """A silent group may be retired, but one that works and leaves a partition out is at fault."""
+    has_never_read = not it.is_silent and not it.position.offset
+    return not it.stands_out, not has_never_read, _EVIDENCE.index(it.evidence), -it.unread
 
 
 def notes_on_silent_groups(

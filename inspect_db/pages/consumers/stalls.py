@@ -38,7 +38,16 @@ TABLES: Final = (
     *restores.TABLES,
 )
 _OVERVIEW_ROWS: Final = 3
-_KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all")
+_KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all", "never_read")
+#: These partitions are in no lag, so the search for stuck groups does not see them.
+_NEVER_READ: Final = f"""
+select group_name, count(*) as partitions, sum(p.data_records) as records
+from _topic_groups as g
+cross join partitions as p on p.topic = g.topic and p.partition >= g.partition_count
+cross join _group_totals using (group_name)
+where p.data_records > 0
+group by group_name order by last_activity desc, group_name limit {LIST_LIMIT}
+"""
 
 
 def list_stalls(
@@ -50,6 +59,7 @@ def list_stalls(
     stuck_examined_all   false if there were too many candidates to examine them all
     stalled              the first rows of ``stalled_partitions``, whether stuck or not
     stalled_total        the number of all its rows
+    never_read           of all groups, those that lack a partition with records and are not silent
     """
 
     def read() -> JsonObject:
@@ -71,7 +81,10 @@ def _read_stalls(connection: SqlConnection, group: SqlName | None, find_stuck: b
     total = fetch_int(connection, f"select count(*) from _stalls {where}", values)
     survey = find_stuck_groups(connection, group) if find_stuck else None
     sql = require_group_filter(named_queries()["stalled_partitions"].sql)
+    never_read = fetch_all(connection, _NEVER_READ) if survey and group is None else []
+    silent = {from_name(it.position.group) for it in survey.stuck if it.is_silent} if survey else ()
     return {
+        "never_read": [it for it in never_read if it["group_name"] not in silent],
         "stalled_total": total,
         "stalled": (
             _list_likeliest_rows(connection, sql, survey.stuck if survey else [])

@@ -74,18 +74,15 @@ def read_known_span(connection: SqlConnection) -> JsonObject:
 
 def read_operation(connection: SqlConnection, position: int) -> JsonObject:
     """Return the operation at a position of the history."""
-    (operation,) = _list_operations(connection, "position = ?1", position)["operations"]
-    return dict(operation)
+    (row,) = fetch_all(connection, "select * from operations where position = ?", (position,))
+    return _decode(connection, row)
 
 
 def describe_restore(connection: SqlConnection, time: SqlName) -> JsonObject | None:
     """The document of the restore, rebuild or recovery of a stored time, with the moved groups."""
-    found = _list_operations(connection, f"{_RESTORE} and at = ?1", time, limit=1)["operations"]
-    return (
-        found[0] | _list_operations(connection, "kind = 'group_moved' and at = ?1", time)
-        if found
-        else None
-    )
+    found = _list_operations(connection, f"{_RESTORE} and at = ?1", time)["operations"]
+    moves = _list_operations(connection, "kind = 'group_moved' and at = ?1", time)
+    return found[0] | moves if found else None
 
 
 def _list_operations(
@@ -97,12 +94,9 @@ def _list_operations(
     if rows is None:
         return dict.fromkeys(("operations", "operations_total", "operations_known"))
     count = f"select count(*) from operations where {where}"
-    return {
-        "operations": [_decode(connection, row) for row in rows],
-        "operations_total": fetch_int(connection, count, values)
-        if rows[limit - 1 :]
-        else len(rows),
-    } | read_known_span(connection)
+    total = len(rows) if len(rows) < limit else fetch_int(connection, count, values)
+    items = [_decode(connection, row) for row in rows]
+    return {"operations": items, "operations_total": total} | read_known_span(connection)
 
 
 def _decode(connection: SqlConnection, row: JsonObject) -> JsonObject:

@@ -1,7 +1,7 @@
 """Read the history of a topic, for the pages of topics and groups.
 
 Truncating or deleting a topic also ends the current *epoch* (lifetime) of its groups. The built-in
-query ``topic_history`` infers such events, and returns two kinds of row::
+query ``topic_history`` reads or infers such events, and returns two kinds of row::
 
     at     event      group_name  epoch  ended_with  stood_at
     10:00  truncated                                             an event of the topic
@@ -46,16 +46,20 @@ _MAX_TOPICS: Final = 3
 
 
 def read_history(connection: SqlConnection, topic: SqlName) -> JsonObject:
-    """The latest events of a topic, and the groups that ended last. Both are oldest first."""
+    """The latest events of a topic, and the groups that ended last. Both are oldest first.
+
+    The page lists the recorded events as operations, so ``inferred`` has only the others.
+    """
     query, values = named_queries()["topic_history"], {"topic": topic}
     if checks.why_unanswerable(connection, query):
-        return {"history": None, "ended_groups": None, "notes": []}
+        return {"history": None, "inferred": None, "ended_groups": None, "notes": []}
     items = fetch_all(connection, query.sql, values)
     events = [item for item in items if item["group_name"] is None]
+    inferred = [item for item in events if item["position"] is None]
     ended = [item for item in items if item["group_name"] is not None]
     return {
-        "history": [{key: item[key] for key in _EVENT_KEYS} for item in events[-LIST_LIMIT:]],
-        "history_total": len(events),
+        **_list_events("history", events),
+        **_list_events("inferred", inferred),
         "ended_groups": [
             item | _parse_offsets(item["stood_at"] or "") for item in ended[-LIST_LIMIT:]
         ],
@@ -87,6 +91,11 @@ def find_loss_causes(
         else item["cause"]
         for item in losses
     ]
+
+
+def _list_events(name: str, events: list[JsonObject]) -> JsonObject:
+    latest = [{key: item[key] for key in _EVENT_KEYS} for item in events[-LIST_LIMIT:]]
+    return {name: latest, f"{name}_total": len(events)}
 
 
 def _parse_offsets(text: str) -> JsonObject:

@@ -1,8 +1,8 @@
 """Measure the response times of the browser pages for a large database.
 
 The database is built from a small captured log directory. Then 10 million records, 10,000
-partitions, 50,000 groups, and many transactions, aggregates and findings are added as generated
-rows, because this is faster than a build. A tenth of the groups read the topic with the records.
+partitions, 50,000 groups, and many transactions, aggregates, findings and operations are added as
+generated rows, which is faster than a build. A tenth of the groups read the topic with the records.
 Its segments have no files, so only the pages of the captured topics show payloads. The response
 time is measured until the last byte has arrived. The client and the server run in the same
 process.
@@ -36,6 +36,7 @@ GROUPS: Final = 50_000
 REVISIONS: Final = 4
 FRAMES: Final = 200_000
 FINDINGS: Final = 10_000
+OPERATIONS: Final = 20_000
 #: Number of revisions of the largest group in a database with ``RECORDS`` records.
 LONG_LIFE: Final = 500_000
 
@@ -194,6 +195,22 @@ select c.code, 'warning', 'ignores', 1 + n.n % 5,
 from n
 join (select code, row_number() over () - 1 as k from finding_codes limit 20) as c
     on c.k = n.n % 20;
+
+insert into operations (file_id, position, at, kind, actor, topic, description, new_values, details)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :operations)
+select 999996, 100000 + n, strftime('%Y-%m-%dT%H:%M:%S.000000000Z', 1767225600 + n, 'unixepoch'),
+       iif(n % 2, 'topic_deleted', 'topic_created'), 'ada', printf('test-%05d', n / 2), 'Made up.',
+       iif(n % 2, null, '{"partitions":8}'), iif(n % 2, '{"groups":["group-000040"]}', null)
+from n;
+
+insert into operations (file_id, position, at, kind, description, source)
+values (999996, 0, '2025-12-01T00:00:00.000000000Z', 'rebuild', 'Made up.', '/rebuilt');
+
+insert into operations (file_id, position, at, kind, topic, group_name, description, old_values,
+                        new_values)
+select 999996, row_number() over (), '2025-12-01T00:00:00.000000000Z', 'group_moved', topic,
+       group_name, 'Made up.', '{"0":200}', '{"0":100}'
+from consumer_groups where topic = 'big';
 """
 
 
@@ -216,6 +233,7 @@ def make(folder: Path, records: int) -> tuple[Path, Path]:
         "revisions": REVISIONS,
         "long": records * LONG_LIFE // RECORDS,
         "findings": records * FINDINGS // RECORDS,
+        "operations": records * OPERATIONS // RECORDS,
     }
     for statement in _GENERATED.split(";\n"):
         if statement.strip():
@@ -274,6 +292,8 @@ PAGES: Final = {
     "timeline_of_day": "timeline?since=2026-01-03&until=2026-01-03",
     "timeline_of_long_life": "timeline?who=group-000000&fold=off",
     "timeline_of_deletions": "timeline?kind=deletion",
+    "timeline_of_operations": "timeline?kind=operation",
+    "restore": "restore/2025-12-01T00~3A00~3A00~2E000000000Z",
     "search": "search?q=key-0000007",
     "queries": "queries",
     "place": "at/nowhere",

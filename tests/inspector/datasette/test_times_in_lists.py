@@ -35,6 +35,7 @@ def store(tmp_path_factory):
     with store.running():
         for second in (72, 500, 30):
             store.write(second, 12)
+        store.storage.create_topic("timed", {"partitions": 2})  # only its record has second 61
         store.write(61, topic="timed")
         store.storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
         for version in (1, 2):

@@ -34,6 +34,7 @@ _DELIBERATE: Final = ("group_deleted", "topic_truncated", "topic_recreated")
 _CAUSES: Final = """
 select epoch,
     case
+        when sign = 'recorded' then 'recorded_' || event
         when sign is not null then 'topic_' || event
         when event is not null then 'last_group_ended'
         else 'group_deleted'

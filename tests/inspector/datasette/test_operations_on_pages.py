@@ -7,6 +7,7 @@ import pytest
 from support import browse_help
 from support.browse_help import Site
 from support.operated_stores import RESTORE, line, write_operated_store
+from support.restored_stores import HOUR, HourlyStore
 from support.timed_stores import TimedStore
 
 import inspect_db
@@ -146,6 +147,20 @@ def test_a_topic_shows_a_recorded_change_once_and_says_what_is_not_recorded(tmp_
     whole, gap = (read_text(site.page(f"{HOME}/topic/{it}")) for it in ("whole", "gap"))
     assert ("partitions: 1 → 2" in whole, "Definition changed" in whole) == (True, False)
     assert re.search("no operation records them.* Definition changed", gap)
+
+
+def test_a_group_names_a_recorded_truncation_and_reset_without_doubt(tmp_path):
+    store = HourlyStore(tmp_path / "log")
+    with store.running() as storage:
+        store.work([1, 2], "billing", partitions=1)
+        storage.truncate_topic("orders", 1)
+        store.work([3, 4, 5], "billing", partitions=1)
+        store.write(6 * HOUR, count=50)
+        storage.reset_offsets("billing", "orders", {0: 53})
+    inspect_db.build(store.log_dir, tmp_path / "a.db", jobs=1)
+    text = read_text(Site({"a": tmp_path / "a.db"}).page(f"{HOME}/group/billing"))
+    assert "group deleted by a truncation of the topic" in text
+    assert re.search("3 to 52 50 .* a recorded reset", text)
 
 
 def test_odd_names_and_values_stay_text(tmp_path):

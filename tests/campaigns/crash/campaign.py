@@ -31,7 +31,7 @@ from itertools import count, islice
 
 from campaigns.crash.faults import FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
-from campaigns.crash.model import State, crash_states, fingerprint, omit_checksums
+from campaigns.crash.model import State, crash_states, fingerprint, omit_optional
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Recording, Workload, record
 from campaigns.crash.restarts import SEQUENCES, RestartExamination
@@ -95,7 +95,7 @@ class _Counting(Examination):
         self.seen: set[bytes] = set()
 
     def _examine(self, state: State, *, nested: bool) -> None:
-        key = fingerprint(omit_checksums(state.tree))
+        key = fingerprint(omit_optional(state.tree))
         if key not in self.seen:
             self.seen.add(key)
             super()._examine(state, nested=nested)

@@ -34,7 +34,7 @@ from itertools import islice
 
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.memory import ROOT, Event, MemoryFileSystem, ShortWriteError, Tree
-from campaigns.crash.model import Disk, State, crash_states, fingerprint, is_checksum_file
+from campaigns.crash.model import Disk, State, crash_states, fingerprint, is_optional
 from campaigns.crash.operations import (
     NO_MANIFEST,
     OUT_OF_RANGE,
@@ -424,8 +424,8 @@ def run(
             bases = (int(it[-24:-4]) for it in disk.failed_paths if it.endswith(".crc"))
             if any(base >= operation.offset for base in bases):
                 disk.failed_paths.append(operation.topic)
-        if not done and [*map(is_checksum_file, disk.failed_paths)] == [True]:
-            violation = violation or "a checksum file has failed the request"
+        if not done and [*map(is_optional, disk.failed_paths)] == [True]:
+            violation = violation or "an optional file has failed the request"
         if violation is None and not done and fault is not None and fault.again:
             violation, _ = run_step(begun, operation, expected)
         if violation is not None:
@@ -494,13 +494,13 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
 
     Each operation gets a transient error, a permanent error and a full disk. A write also gets
     three lengths of a short write, and an fsync also fails together with the removal of its bytes.
-    The many writes to checksum files get one fault each.
+    The many writes to checksum files and to the history get one fault each.
     """
     rng = random.Random(len(effects))
     count = 0
     for at, effect in enumerate(effects, 1):
         kinds = [Fault(at), Fault(at, lasting=True), Fault(at, again=True)]
-        if effect.kind in {"create", "write"} and is_checksum_file(effect.path):
+        if effect.kind in {"create", "write"} and is_optional(effect.path):
             part = rng.choice([None, rng.randrange(256)]) if effect.data else None
             kinds = [Fault(at, errno.ENOSPC, part)]
         elif effect.kind == "write" and len(effect.data) > 1:

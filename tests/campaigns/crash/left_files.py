@@ -6,7 +6,7 @@ The workloads run with one caller and a fixed clock. To record the list of diges
 
 The engine may order its work as it likes. The specification fixes the bytes that it leaves after
 an orderly shutdown, so the list must stay the same. It omits the files that upstream lacks:
-checksums and start records.
+checksums, start records and the history of operations.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from campaigns.crash.memory import replay_trace
-from campaigns.crash.model import omit_checksums
+from campaigns.crash.model import omit_optional
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
@@ -34,7 +34,7 @@ def list_files_after(workload: Workload) -> list[str]:
     recording = record(workload)
     lines = []
     tree = replay_trace(recording.base, recording.trace).tree()
-    for path, leaf in sorted(omit_checksums(tree).items()):
+    for path, leaf in sorted(omit_optional(tree).items()):
         if path.endswith(".start"):
             continue
         description = "directory"

@@ -26,6 +26,7 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
   start of states: with everything pending kept, everything lost, and mixtures.
 * **Checksum files** are hardly ever synced, so their variants would outnumber all other
   states. They get no states of their own: each state draws what it keeps of them.
+  The same holds for the bytes of the history of operations.
 
 Limits, and why they are there:
 
@@ -48,6 +49,8 @@ from typing import Final
 
 from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
 from campaigns.crash.tails import hides_zeros
+from cursus import layout
+from cursus.formats.history import RESTORE_LINE
 
 #: Pending operations of one file of which every prefix is tried.
 LONG: Final = 8
@@ -62,6 +65,15 @@ def is_checksum_file(path: str) -> bool:
     return path.endswith(".crc")
 
 
+def is_history(path: str) -> bool:
+    return path.endswith(layout.RESTORE_HISTORY)
+
+
+def is_optional(path: str) -> bool:
+    """Does the engine go on if it cannot append to this file, and leave appends unsynced?"""
+    return is_checksum_file(path) or is_history(path)
+
+
 @dataclass(slots=True)
 class _File:
     """The durable content of a file, and its pending operations."""
@@ -72,7 +84,7 @@ class _File:
     kept: list[Leaf] = field(default_factory=list)
     #: So many pending operations were there when an fsync failed.
     dropped: int = 0
-    has_checksums: bool = False
+    is_drawn: bool = False
 
     def __post_init__(self) -> None:
         self.kept = [self.durable]
@@ -99,7 +111,7 @@ class _File:
     def riskiest(self) -> int:
         """The pending operation whose loss harms most: the first, or the last cut of checksums."""
         cuts = (at for at, event in enumerate(self.pending) if event.kind == "truncate")
-        return max(cuts, default=0) if self.has_checksums else 0
+        return max(cuts, default=0) if self.is_drawn else 0
 
     def draw(self, rng: random.Random) -> Leaf:
         """Return one of the :meth:`choices`. Only the checksums that are kept can be stale."""
@@ -241,7 +253,7 @@ class Disk:
                 else:
                     self.files[found.number] = _File(
                         Leaf(bytes(found.data), found.mode, found.mtime_ns),
-                        has_checksums=is_checksum_file(name),
+                        is_drawn=is_optional(name),
                     )
 
     def take(self, event: Event) -> None:
@@ -257,7 +269,7 @@ class Disk:
             self.directories[event.inode].sync()
         elif kind != "mark":
             if kind == "create":
-                self.files[event.child] = _File(has_checksums=is_checksum_file(event.name))
+                self.files[event.child] = _File(is_drawn=is_optional(event.name))
             elif kind == "mkdir":
                 self.directories[event.child] = _Directory()
             self.directories[event.inode].pending.append(event)
@@ -282,7 +294,7 @@ class Disk:
     def _draw_checksums(self, choices: Iterable[_Choice], other: random.Random) -> Iterator[Tree]:
         """Complete each choice. This takes no number from ``other``, which decides the rest."""
         rng = random.Random(hash(other.getstate()[1]))
-        files = {n: it for n, it in self.files.items() if it.pending and it.has_checksums}
+        files = {n: it for n, it in self.files.items() if it.pending and it.is_drawn}
         # Drawing is slow, and most choices repeat an earlier state.
         drawn = [{n: it.draw(rng) for n, it in files.items()} for _ in range(3)]
         for choice in choices:
@@ -339,9 +351,7 @@ class Disk:
         background of all kept and once of all lost; ``mixtures`` random ones.
         """
         files = {
-            n: f.choices(rng, tears)
-            for n, f in self.files.items()
-            if f.pending and not f.has_checksums
+            n: f.choices(rng, tears) for n, f in self.files.items() if f.pending and not f.is_drawn
         }
         names = {
             n: d.choices(rng, mixtures) for n, d in self.directories.items() if d.list_varied()
@@ -407,8 +417,13 @@ def list_contents(tree: Tree) -> Contents:
     return frozenset([(path, leaf and leaf.data) for path, leaf in tree.items()])
 
 
-def omit_checksums(tree: Tree) -> Tree:
-    return {path: leaf for path, leaf in tree.items() if not is_checksum_file(path)}
+def omit_optional(tree: Tree) -> Tree:
+    """Keep only a history that lists a restore, because commands read those lines."""
+    return {
+        path: leaf
+        for path, leaf in tree.items()
+        if not is_optional(path) or (is_history(path) and leaf and RESTORE_LINE.search(leaf.data))
+    }
 
 
 def fingerprint(tree: Tree) -> bytes:
@@ -477,7 +492,7 @@ def crash_states(
         recent = []
         trees = disk.states(rng, tears=tears, mixtures=mixtures)
         for tree in chain(trees, disk.list_unwritten_blocks()):
-            key = list_contents(omit_checksums(tree))
+            key = list_contents(omit_optional(tree))
             state = found.get(key)
             if state is None:
                 found[key] = State(tree, [moment])

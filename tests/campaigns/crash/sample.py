@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from campaigns.crash.memory import Event, Tree
-from campaigns.crash.model import Disk, State, fingerprint, is_checksum_file, list_contents
+from campaigns.crash.model import Disk, State, fingerprint, is_optional, list_contents
 from campaigns.crash.recording import Recording
 
 SYNCS = frozenset({"fsync", "sync_directory"})
@@ -125,7 +125,7 @@ def _find_late_losses(
             is_overtaken,
             any(it.kind in SYNCS for it in later),
         )
-        if lost.kind in {"create", "write"} and {*map(is_checksum_file, kind.paths)} == {True}:
+        if lost.kind in {"create", "write"} and {*map(is_optional, kind.paths)} == {True}:
             kind = _LossKind(lost.kind, ("checksums",))  # the engine builds nothing on them
         if kind.paths:
             losses[kind].append(State(tree, [moment]))

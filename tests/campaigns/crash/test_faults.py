@@ -8,7 +8,7 @@ import pytest
 from campaigns.crash.fault_mutants import FAULT_MUTANTS
 from campaigns.crash.faults import Fault, FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
-from campaigns.crash.model import crash_states, is_checksum_file
+from campaigns.crash.model import crash_states, is_optional
 from campaigns.crash.mutants import Mutant
 from campaigns.crash.recording import record
 from campaigns.crash.workloads import WORKLOADS
@@ -47,7 +47,7 @@ def test_every_effect_fails_in_every_way() -> None:
     told = list(faults(effects))
     assert {fault.at for fault in told} == set(range(1, len(effects) + 1))
     assert Counter(fault.at for fault in told if fault.lasting and fault.part is None) == Counter(
-        at for at, effect in enumerate(effects, 1) if not is_checksum_file(effect.path)
+        at for at, effect in enumerate(effects, 1) if not is_optional(effect.path)
     )
     kinds = {effects[fault.at - 1].kind for fault in told if fault.part is not None}
     assert kinds == {"write"}

@@ -9,6 +9,7 @@ fsync, to simulate a slower disk.
 import asyncio
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -74,6 +75,7 @@ def benchmarks() -> list[Benchmark]:
         ),
         Benchmark("storage start", start_up, [Goal("of_verdict", at_most=1.3)]),
         Benchmark("storage start, 10000 partitions", start_empty, [Goal("of_verdict", at_most=2)]),
+        Benchmark("storage creation of topics", create_topics),
         Benchmark("storage loop", latency, [Goal("p99_ms", at_most=10)]),
     ]
 
@@ -301,6 +303,39 @@ def latency(scale: Scale) -> Figures:
         "p99_ms": late[int(len(late) * 0.99)] * 1e3,
         "worst_ms": late[-1] * 1e3,
     }
+
+
+# -- creating topics -------------------------------------------------------------------------------
+
+
+def create_topics(scale: Scale) -> Figures:
+    """Create 1,000 topics of one partition, one after another, and count the syncs."""
+    runs = [_create_topics(scale, 10 if scale.quick else 1000) for _ in range(scale.runs)]
+    return {name: statistics.median(run[name] for run in runs) for name in runs[0]}
+
+
+def _create_topics(scale: Scale, count: int) -> Figures:
+    kinds = Counter[str]()
+    machine = this_machine(Durable(lambda operation: kinds.update([operation.kind])))
+
+    async def create(log_dir: Path) -> Figures:
+        runtime = await Runtime.start(str(log_dir), machine=machine)
+        try:
+            assert runtime.storage is not None
+            kinds.clear()
+            begun, cpu = time.perf_counter(), time.process_time()
+            for number in range(count):
+                await runtime.storage.lifecycle.create_topic(f"topic-{number}", {"partitions": 1})
+            return {
+                "seconds": time.perf_counter() - begun,
+                "cpu_s": time.process_time() - cpu,
+                "syncs": kinds["fsync"] + kinds["sync_directory"],
+            }
+        finally:
+            await runtime.close()
+
+    with scale.place() as place:
+        return asyncio.run(create(place / "log_dir"))
 
 
 # -- start-up --------------------------------------------------------------------------------------

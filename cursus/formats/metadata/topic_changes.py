@@ -11,7 +11,7 @@ Source: docs/spec/manifest.md, section 5.1; docs/spec/README.md, decisions 116 a
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from typing import Any, Final, Literal
 
 from cursus.catalogue.findings import FormatError
@@ -29,14 +29,13 @@ Intent = Literal["create", "alter", "create_or_alter"]
 
 ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _FIXED_SETTINGS: Final = ("replication_factor", "idempotent", "event_sourcing")
+_POLICY_SETTINGS: Final = tuple(it.name for it in fields(Policy))
 
 
 def settings_of(definition: TopicDefinition) -> dict[str, Any]:
     """Return the settings of a definition, as ``define_topic`` takes them."""
-    settings = asdict(definition)
-    for name in ("name", "revision", "lifecycle_epoch"):
-        del settings[name]
-    settings |= settings.pop("policy")
+    settings = {name: getattr(definition, name) for name in ("partitions", *_FIXED_SETTINGS)}
+    settings |= {name: getattr(definition.policy, name) for name in _POLICY_SETTINGS}
     return {name: value for name, value in settings.items() if value is not None}
 
 

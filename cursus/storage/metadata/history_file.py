@@ -36,6 +36,8 @@ class HistoryFile:
         self._path = os.path.join(log_dir, layout.RESTORE_HISTORY)
         self._temporary = os.path.join(log_dir, layout.RESTORE_HISTORY_TEMP)
         self._has_unsynced_lines = self._has_unsynced_name = False
+        #: The size after the last complete append, which saves the next one a read.
+        self._own_end = 0
         #: The warning about the last failure, or ``None`` if a later line has been synced.
         self.problem: str | None = None
 
@@ -52,7 +54,7 @@ class HistoryFile:
             else:
                 with self._open() if status else self._create(self._path) as file:
                     file.append(b"\n" + lines if self._has_torn_tail(file.size) else lines)
-                self._has_unsynced_lines = True
+                self._has_unsynced_lines, self._own_end = True, file.size
             if is_durable:
                 self._sync()
                 self.problem = None
@@ -86,8 +88,10 @@ class HistoryFile:
         return file
 
     def _has_torn_tail(self, size: int) -> bool:
+        if size in {0, self._own_end}:
+            return False
         with self._fs.open_read(self._path) as file:
-            return size > 0 and file.pread(1, size - 1) != b"\n"
+            return file.pread(1, size - 1) != b"\n"
 
     def _rewrite(self, lines: bytes) -> None:
         """Replace the full file atomically, without its oldest lines."""

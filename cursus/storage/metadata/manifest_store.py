@@ -237,16 +237,12 @@ class ManifestStore:
         return manifest_format.patch(current, name, fields)
 
     def _check_limits(self, definition: TopicDefinition) -> None:
-        others = [item for item in self._definitions.values() if item.name != definition.name]
+        others = [it.partitions for it in self._definitions.values() if it.name != definition.name]
         limits = self._limits
         checks = (
             (definition.partitions, layout.MAX_PARTITION + 1, "partitions of a topic"),
             (definition.partitions, limits.max_partitions_per_topic, "partitions of a topic"),
-            (
-                definition.partitions + sum(item.partitions for item in others),
-                limits.max_partitions,
-                "partitions in all",
-            ),
+            (definition.partitions + sum(others), limits.max_partitions, "partitions in all"),
             (len(others) + 1, limits.max_topics, "topics"),
         )
         for count, limit, what in checks:

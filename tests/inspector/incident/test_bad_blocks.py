@@ -6,7 +6,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from support.bad_disks import BadDisk
-from support.repairs import FIRST, SECOND, forbid_links, here, made, make_value, read_files, repair
+from support.repairs import (
+    FIRST,
+    SECOND,
+    forbid_links,
+    here,
+    made,
+    make_value,
+    read_data_files,
+    repair,
+)
 from support.rides import figures, kinds, verdict_document
 
 from cursus.backup import trees
@@ -88,14 +97,14 @@ def test_a_database_has_the_records_after_the_block(disk, capsys):
 
 @pytest.mark.parametrize("can_link", [True, False])
 def test_a_repair_replaces_the_block_and_says_what_to_do_with_the_disk(monkeypatch, can_link):
-    before, original = read_files("log"), SECOND.read_bytes()
+    before, original = read_data_files("log"), SECOND.read_bytes()
     disk = BadDisk(monkeypatch, SECOND, 4096)
     assert "move the broker to a new one" in verdict_document("log", "fresh")["way_out"][1]["text"]
     if not can_link:
         forbid_links(monkeypatch)
     disk.failures = 0
     status, said = repair()
-    assert (status, read_files("log"), disk.failures <= MAX_FAILURES) == (0, before, True)
+    assert (status, read_data_files("log"), disk.failures <= MAX_FAILURES) == (0, before, True)
     assert "The disk is failing, and must be replaced" in said
     if not can_link:
         archived = Path("archive", SECOND.relative_to("log")).read_bytes()

@@ -47,7 +47,9 @@ def test_every_effect_fails_in_every_way() -> None:
     told = list(faults(effects))
     assert {fault.at for fault in told} == set(range(1, len(effects) + 1))
     assert Counter(fault.at for fault in told if fault.lasting and fault.part is None) == Counter(
-        at for at, effect in enumerate(effects, 1) if not is_optional(effect.path)
+        at
+        for at, effect in enumerate(effects, 1)
+        if effect.kind == "fsync" or not is_optional(effect.path)
     )
     kinds = {effects[fault.at - 1].kind for fault in told if fault.part is not None}
     assert kinds == {"write"}

@@ -71,7 +71,7 @@ steps as (
     from runs as r cross join initial_offsets as i using (file_id, position, topic)
     where i.partition >= 0
 )
-select topic, partition, group_name, false, low, high, first_epoch, epoch, revision, at,
+select null, topic, partition, group_name, false, low, high, first_epoch, epoch, revision, at,
     disputed is 1 or case
         when history_id is null then revision > 0 or epoch <> first_epoch
         when previous is null then revision > 1 or began is null

@@ -10,6 +10,7 @@ create table _topic_groups ( -- The groups of each topic, including deleted ones
 create index _topic_groups_by_group on _topic_groups (group_name);
 
 create table _passes ( -- Each run of snapshots, and each registration, that took a group further in a partition than it had ever been. Each reset has a row too.
+    pass_id integer primary key, -- ID of the row.
     topic any not null, -- Name of the topic.
     partition integer not null, -- Number of the partition.
     group_name any not null, -- Name of the group.
@@ -70,14 +71,14 @@ from (
         coalesce(s.revision, c.revision, p.revision) as revision
     from records as r
     join _topic_groups as g on g.topic = r.topic
-    left join _passes as p on p.rowid = (
-        select rowid from _passes
+    left join _passes as p on p.pass_id = (
+        select pass_id from _passes
         where (topic, partition, group_name, is_reset) = (r.topic, r.partition, g.group_name, 0)
           and high > r.record_offset
         order by high limit 1
     )
-    left join _passes as s on s.low <= r.record_offset and s.rowid = (
-        select rowid from _passes
+    left join _passes as s on s.low <= r.record_offset and s.pass_id = (
+        select pass_id from _passes
         where (topic, partition, group_name, is_reset) = (r.topic, r.partition, g.group_name, 1)
           and high > r.record_offset and first_epoch = p.first_epoch
         order by high limit 1

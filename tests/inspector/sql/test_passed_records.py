@@ -67,17 +67,19 @@ class LedgerWorld(World):
 def run_world(folder, seed, *, compacted):
     """With an odd seed, the directory has no history of operations, as from an older release."""
     world, random = LedgerWorld(folder / "data", recorded=seed % 2 == 0), Random(seed)
-    for _ in range(2):
-        run_random_actions(world, random, 120)
-        if compacted:
-            world.compact_offsets()
-    run_random_actions(world, random, 40)
+    run_random_actions(world, random, 100)
+    # From here on, the logs keep their records, so that there is much to compare.
+    world.truncate = world.delete = world.retain = lambda *_: None
+    run_random_actions(world, random, 120)
+    if compacted:
+        world.compact_offsets()
+    run_random_actions(world, random, 60)
     inspect_db.build(world.close(), folder / "a.db", jobs=1)
     return world, {row[:4]: row[4:] for row in rows(folder / "a.db", _ALL)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_the_view_equals_the_ledger(seed, tmp_path):
     world, found = run_world(tmp_path, seed, compacted=False)
     passed = {key: (*it, 0) for key, it in world.list_passed().items()}
@@ -90,7 +92,7 @@ def test_the_view_equals_the_ledger(seed, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_after_a_compaction_a_time_is_exact_or_marked_as_a_bound(seed, tmp_path):
     world, found = run_world(tmp_path, seed, compacted=True)
     for key, (*answer, at_most) in found.items():

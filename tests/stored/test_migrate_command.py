@@ -43,7 +43,7 @@ def test_the_new_file_is_what_a_reader_of_the_old_one_sees(schema, old, capsys):
     old.chmod(0o440)
     status, said = migrate(capsys)
     assert (status, f"from schema {schema} to 15" in said) == (0, True)
-    assert ("did not record" in said, "the times" in said) == (schema < 14, schema < 12)
+    assert ("did not record" in said, "the times" in said) == (True, schema < 12)
     assert (old.read_bytes(), sorted(os.listdir())) == (
         content(schema, OLDER),
         ["new.db", "old.db"],

@@ -1,7 +1,9 @@
 """Queries use the history of operations before any inference, and say what it lacks."""
 
 import json
+import tarfile
 from contextlib import closing
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -9,6 +11,8 @@ from support.topic_epochs import World, run_random_actions
 
 import inspect_db
 from cursus.formats.history import Actor
+from inspect_db.db.database import read_connection
+from inspect_db.db.digest import digest
 from inspect_db.failure import Failure
 
 AT = '{"at":"2027-01-05T09:30:00Z",'
@@ -227,6 +231,36 @@ def test_a_database_of_one_topic_has_no_operations(world):
     world.create("t")
     with build(world, world.directory / "t") as database, pytest.raises(Failure, match="one topic"):
         database.sql("select * from operations")
+
+
+@pytest.mark.slow
+def test_an_older_database_has_only_its_restores_and_says_so(tmp_path):
+    with tarfile.open(Path(__file__).parents[2] / "stored/0.33.0/restore.tar.xz") as archive:
+        archive.extractall(tmp_path)
+    with inspect_db.open(tmp_path / "restore/restored.db") as database:
+        result = database.sql("select kind, description from operations")
+    assert result.rows == [("restore", "Installed a backup.")]
+    assert result.notes[-1] == (
+        "an earlier inspect-db release built this database, so it does not include the operations "
+        "other than restores. Build it again from the log directory."
+    )
+
+
+@pytest.mark.slow
+def test_an_update_has_the_digest_of_a_build(world, tmp_path):
+    world.create("t")
+    read_twelve(world)
+    world.truncate("t")
+    read_twelve(world)
+    build(world).close()
+    drop_lines(world, "topic_truncated")
+    digests = []
+    for name, update in (("a.db", None), ("a.db", True), ("b.db", False)):
+        if update is not None:
+            inspect_db.build(world.directory, tmp_path / name, update=update, jobs=1)
+        with read_connection(str(tmp_path / name)) as connection:
+            digests.append(digest(connection))
+    assert digests[0] != digests[1] == digests[2]
 
 
 @pytest.mark.slow

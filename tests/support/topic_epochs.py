@@ -68,7 +68,7 @@ class World:
     """
 
     def __init__(self, directory, pause=60, *, recorded=False):
-        self.recorded, self.history = recorded, directory / layout.RESTORE_HISTORY
+        self.recorded, self.operations_file = recorded, directory / layout.RESTORE_HISTORY
         self.directory, self.pause, self.now = directory, pause, BEGIN
         self.events, self.group_epochs, self.live = [], [], {}
         #: For each topic, the start and end of each partition.
@@ -89,7 +89,7 @@ class World:
         begin = self._time()
         call()
         if not self.recorded:
-            self.history.unlink(missing_ok=True)
+            self.operations_file.unlink(missing_ok=True)
         for entry in os.scandir(self.directory / topic) if topic in self.logs else ():
             if entry.stat().st_mtime_ns > self.now:
                 os.utime(entry, ns=(self.now, self.now))

@@ -49,8 +49,8 @@ def read_twelve(world):
 
 
 def drop_lines(world, kind):
-    lines = world.history.read_text().splitlines(keepends=True)
-    world.history.write_text("".join(it for it in lines if json.loads(it)["kind"] != kind))
+    lines = world.operations_file.read_text().splitlines(keepends=True)
+    world.operations_file.write_text("".join(it for it in lines if json.loads(it)["kind"] != kind))
 
 
 def test_a_deleted_topic_has_its_whole_history(world):
@@ -183,7 +183,7 @@ def test_edited_lines_give_valid_rows(world):
         f'"kind":"repair","partition":{10**30},"details":{{"records":"x","source":3}}}}',
         f'"kind":"offsets_reset","new":{json.dumps(dict.fromkeys(range(1000), 1))}}}',
     )
-    world.history.write_text("".join(f"{AT}{it}\n" for it in lines))
+    world.operations_file.write_text("".join(f"{AT}{it}\n" for it in lines))
     sql = """select description from operations
         where json_valid(coalesce(old_values, 0)) and json_valid(coalesce(new_values, 0))"""
     moved = ", ".join(f"partition {it} from none to 1" for it in range(5))
@@ -220,7 +220,7 @@ def test_edited_lines_give_valid_rows(world):
 )
 def test_a_note_says_why_operations_are_missing(world, line, note):
     world.create("t")
-    world.history.write_text(f"{line}\n{world.history.read_text()}")
+    world.operations_file.write_text(f"{line}\n{world.operations_file.read_text()}")
     with build(world) as database:
         assert list(database.sql("select * from operations").notes) == [note]
         later = database.sql("select * from operations where at >= '2027-02-01'")

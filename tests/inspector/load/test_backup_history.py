@@ -204,7 +204,7 @@ def test_each_commit_and_epoch_appears_once_with_its_backup(site, capsys):
     assert site.rows("select group_name, offset_before, cause from offset_losses") == [
         ("shipping", 8, "group_deleted")
     ]
-    assert site.rows("select count(*), count(backup) from events") == [(45, 31)]
+    assert site.rows("select count(*), count(backup), count(actor) from events") == [(47, 31, 2)]
     assert site.rows("select * from history_gaps") == []
     for path, position, length in site.rows("select path, position, length from offset_revisions"):
         frame = (site.log_dir / path).read_bytes()[position : position + length]
@@ -212,6 +212,7 @@ def test_each_commit_and_epoch_appears_once_with_its_backup(site, capsys):
 
 
 PAST = {
+    "passed_records",
     *("build", "consumer_records", "lifecycle_records", "snapshots", "snapshot_offsets", "events"),
     *("snapshot_runs", "group_lives", "offset_losses", "offset_history", "lifecycle_epochs"),
     *("offset_revisions", "history_backups", "history_gaps"),

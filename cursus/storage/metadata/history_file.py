@@ -17,7 +17,7 @@ from cursus import layout
 from cursus.console.display import safe_text
 from cursus.formats import history
 from cursus.formats.history import Operation
-from cursus.storage.disk.durable import FileSystem, WritableFile, discard, find_descriptor
+from cursus.storage.disk.durable import FileSystem, WritableFile, copy_owner, discard
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.in_place import open_to_change, open_to_sync
 from cursus.storage.errors import reason
@@ -80,11 +80,7 @@ class HistoryFile:
         """Create a file. A tool that runs as root gives it to the owner of the other files."""
         file = self._fs.create(path)
         self._has_unsynced_name = True
-        if os.geteuid() == 0:
-            with suppress(OSError):
-                manifest = os.path.join(self._log_dir, layout.MANIFEST)
-                owner = os.stat(manifest if os.path.exists(manifest) else self._log_dir)
-                os.fchown(find_descriptor(file), owner.st_uid, owner.st_gid)
+        copy_owner(file, os.path.join(self._log_dir, layout.MANIFEST), self._log_dir)
         return file
 
     def _has_torn_tail(self, size: int) -> bool:

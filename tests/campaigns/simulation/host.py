@@ -20,7 +20,7 @@ from typing import Any
 
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import MemoryFileSystem, Tree
-from campaigns.crash.model import Disk, is_optional
+from campaigns.crash.model import Disk, is_checksum_file, is_optional
 from campaigns.crash.recording import NOON
 from cursus.broker.machine import Machine
 from cursus.storage.blocking_loop import CallersLoop
@@ -90,8 +90,9 @@ class SimulatedHost:
             self.errors.append(f"{context.get('message')}: {context.get('exception')!r}")
 
     def take_checksums(self, operation: Operation, *, may_fail: bool) -> bool:
-        """Return whether this is an append of checksums or history, and let a few of those fail."""
+        """Return whether this is an append of checksums or history. A few checksums fail."""
         is_append = operation.kind in {"create", "write"} and is_optional(operation.path)
+        may_fail = may_fail and is_checksum_file(operation.path)
         if is_append and may_fail and self._checksum_rng.random() < 0.01:
             self.counts["failed append of checksums"] += 1
             raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)

@@ -3,8 +3,10 @@
 import logging
 import os
 from contextlib import suppress
+from itertools import count
 
 from cursus import layout
+from cursus.backup import trees
 from cursus.console.display import safe_text
 from cursus.evidence.ownership import Ownership
 from cursus.formats.history import MAX_BYTES
@@ -14,7 +16,7 @@ from cursus.storage.disk.durable import Durable
 _logger = logging.getLogger(__name__)
 
 
-def exclude(directory: Evidence, classified: Ownership) -> bool:
+def exclude_history(directory: Evidence, classified: Ownership) -> bool:
     """If the history is unreadable or no regular file, classify it as ignored, and return true."""
     if (entry := directory.get(layout.RESTORE_HISTORY)) is None:
         return False
@@ -28,13 +30,11 @@ def exclude(directory: Evidence, classified: Ownership) -> bool:
     return True
 
 
-def set_aside(disk: Durable, log_dir: str, archive: str) -> None:
-    """Free its name. Only a rename can keep what cannot be read, so on another mount it is lost."""
-    path, target = os.path.join(log_dir, layout.RESTORE_HISTORY), f"{archive}-history"
-    try:
-        disk.rename(path, target)
-        outcome = f"moved to {target}"
-    except OSError:
-        disk.unlink(path)
-        outcome = "deleted"
-    _logger.warning("%s", safe_text(f"{path} cannot be read, so it was {outcome}"))
+def set_history_aside(disk: Durable, log_dir: str) -> None:
+    """Free its name. Only a rename on the same mount can keep what cannot be read."""
+    folders = (os.path.join(log_dir, f"restores+unreadable-{it}") for it in count(1))
+    disk.make_directory(folder := next(it for it in folders if not os.path.lexists(it)))
+    path, target = (os.path.join(it, layout.RESTORE_HISTORY) for it in (log_dir, folder))
+    disk.rename(path, target)
+    trees.sync_folders(disk, log_dir, [os.path.basename(folder)])
+    _logger.warning("%s", safe_text(f"{path} cannot be read, so it was moved to {target}"))

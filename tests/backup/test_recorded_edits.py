@@ -116,8 +116,23 @@ def test_a_history_that_is_no_file_stops_nothing(make, caplog):
     assert storage.main(ARCHIVE_ORPHAN) == 0
     assert caplog.text.count("operations are not recorded") == 3
     assert cursus(RESTORE) == 0
-    assert (len(read_lines("restore")), os.path.lexists("before-history")) == (1, True)
+    assert len(read_lines("restore")) == 1
+    assert os.listdir("log/restores+unreadable-1") == [HISTORY.name]
     assert not os.path.exists("nothing")
+
+
+@pytest.mark.slow
+def test_no_restore_deletes_or_overwrites_an_unusable_history(capsys):
+    for number in "12":
+        HISTORY.unlink(missing_ok=True)
+        HISTORY.symlink_to(number)
+        assert not run(["query", "log", "--sql", "select count(*) from records"])
+        assert "may be incomplete" not in capsys.readouterr().err
+        assert cursus(RESTORE.replace("before", f"before-{number}")) == 0
+    assert [os.readlink(f"log/restores+unreadable-{it}/{HISTORY.name}") for it in "12"] == [*"12"]
+    back_up("log", "later")
+    assert [it.name for it in Path("later").glob("restores*")] == [HISTORY.name]
+    assert not run(["verdict", "log", "--strict"])
 
 
 def move_groups():

@@ -201,6 +201,7 @@ def _unreadable_gaps(
         # A link matters only where a broker reads a file: original data, or data derived from it.
         if class_ in {"authoritative", "derived"} or path in refused | {layout.INTERNAL_TOPIC}:
             reasons[path] = "is a symbolic link, which is not followed"
+    reasons.pop(layout.RESTORE_HISTORY, None)  # it has no records, and a note of its own
     for path, reason in reasons.items():
         tables = _tables_filled_from(path)
         if tables == _MANIFEST_TABLES:

@@ -17,7 +17,7 @@ from cursus import layout
 from cursus.evidence import live_copy
 from cursus.evidence.detect import recognise
 from cursus.evidence.fs.files import names_in
-from cursus.evidence.restores import collect_restores, read_restore_history
+from cursus.evidence.restores import read_restores
 from cursus.formats.recovery.restore_history import Restore
 from cursus.formats.recovery.series_names import (
     BEING_DELETED,
@@ -218,18 +218,14 @@ def find_undone(copies: Sequence[Copy], log_dir: str) -> list[Copy]:
     A copy from after that event has recorded it too, so no clock decides this. An earlier copy is
     still valid after a rebuild, and after a restore if it is no newer than what was restored.
     """
-    if not (restores := _read_restores(log_dir)):
+    if not (restores := read_restores(log_dir)):
         return []
     return [
         copy
         for copy in copies
         if os.access(copy.path, os.R_OK | os.X_OK)  # or reading it must fail
-        if not all(_leads_to(copy, it) for it in restores - _read_restores(copy.path))
+        if not all(_leads_to(copy, it) for it in restores - read_restores(copy.path))
     ]
-
-
-def _read_restores(log_dir: str) -> set[Restore]:
-    return collect_restores(read_restore_history(log_dir))
 
 
 def _leads_to(copy: Copy, restore: Restore) -> bool:

@@ -18,7 +18,7 @@ import msgspec
 from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.live_copy import BACKUP, CURRENT
-from cursus.evidence.restores import collect_restores, read_listed_history, read_restore_history
+from cursus.evidence.restores import read_restores
 from cursus.replay.interfaces import Evidence
 
 REFUSAL: Final = "refusal.json"
@@ -64,8 +64,7 @@ def find_standing_losses(copy: Path, evidence: Evidence) -> dict[str, str]:
 
 def _was_replaced(backup: Path, evidence: Evidence) -> bool:
     """Does the directory list a restore or a recovery that the copy has not seen?"""
-    known = collect_restores(read_restore_history(str(backup)))
-    return not collect_restores(read_listed_history(evidence)) <= known
+    return not read_restores(evidence) <= read_restores(str(backup))
 
 
 def continues_copy(backup: Path, path: str, evidence: Evidence) -> bool:

@@ -34,9 +34,10 @@ def read_listed_history(evidence: Evidence) -> bytes:
         return b""
 
 
-def collect_restores(history: bytes) -> set[Restore]:
+def read_restores(source: str | Evidence) -> set[Restore]:
     """Return the restores, rebuilds and recoveries. No other line may decide anything."""
-    return {restore for _, restore in decode(history)}
+    data = read_restore_history(source) if isinstance(source, str) else read_listed_history(source)
+    return {restore for _, restore in decode(data)}
 
 
 def list_lost_ranges(

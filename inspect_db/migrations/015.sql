@@ -58,7 +58,7 @@ where (
     from build
 );
 
--- A broker now writes the history, which was only a list of restores.
+-- A broker writes the history of operations too.
 update files set class = 'derived' where kind = 'restore_history';
 
 -- Restores become operations. The time to which one went back came from file times, which an archive

@@ -20,7 +20,7 @@ from inspect_db.migrations import SCHEMA_VERSION, SCRIPTS
 from inspect_db.migrations.names import Definition, list_columns, list_definitions, read_script
 from inspect_db.migrations.user_objects import UserObjects
 from inspect_db.schema import empty_database, quote_name, read_sql_script
-from inspect_db.schema.coverage import coverage_of, missing_evidence_message, why_no_staged_records
+from inspect_db.schema.coverage import coverage_of, select_if_covered, why_no_staged_records
 from inspect_db.schema.partial import replace_with_failing_view, restrict
 from inspect_db.schema.unrecorded import OLD_VERDICT, is_unrecorded
 lazy from inspect_db.migrations import schema2
@@ -115,13 +115,9 @@ def _drop_views(copy: apsw.Connection, current: apsw.Connection) -> set[str]:
     views, tables = _list_names(copy, "view"), _list_names(current, "table")
     failing = {}
     for view in views & _list_names(current):
-        try:
-            copy.execute(f"select * from {view} limit {int(view in tables)}").fetchall()
-        except apsw.SQLError as error:
-            if missing_evidence_message(error) is None:
-                raise
-            if view in tables:
-                failing[view] = ", ".join(map(quote_name, list_columns(copy, view)))
+        sql = f"select count(*) from (select * from {view} limit {int(view in tables)})"
+        if not select_if_covered(copy, sql) and view in tables:
+            failing[view] = ", ".join(map(quote_name, list_columns(copy, view)))
     for view in views:
         copy.execute(f"drop view {view}")
     for table, columns in failing.items():

@@ -12,14 +12,15 @@ number beyond 64 signed bits is a text of ``DIGITS`` digits. The comments in ``s
 describe each column.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from cursus import layout
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema.columns import NUMBERS, column_kind
-from inspect_db.schema.coverage import coverage_of, missing_evidence_message
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.coverage import read_if_available as read_if_available
 from inspect_db.values import DIGITS, from_name, from_number
 
 #: Each list on a page shows at most this number of items. The linked table shows all items.
@@ -66,19 +67,6 @@ def fetch_one(
 def fetch_int(connection: SqlConnection, sql: str, values: Sequence[Any] = ()) -> int:
     """Run a query that returns one number, and return that number."""
     return int(connection.execute(sql, values).fetchone()[0])
-
-
-def read_if_available[T](read: Callable[[], T]) -> T | None:
-    """Call ``read``. Return ``None`` if it queries data that the build could not load.
-
-    That happens in a partial database, which was built from reports or from one topic directory.
-    """
-    try:
-        return read()
-    except Exception as error:  # sqlite3 and apsw have no common error class
-        if missing_evidence_message(error) is None:
-            raise
-        return None
 
 
 def fetch_list(

@@ -34,7 +34,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True):
     For retention, ``removed_at`` is the time of the last pass, and ``limit`` the one that the
     segments exceeded, or ``None`` if removals with different limits were merged. For other
     causes, the time says when a broker found the offsets missing. ``has_lost_offsets`` means that
-    some of them had loss records, whose ranges only the list of restores still has.
+    some of them had loss records, whose ranges only the history of operations has.
     """
 
     first: int

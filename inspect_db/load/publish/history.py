@@ -15,7 +15,7 @@ from inspect_db.db.database import connect_as_stored
 from inspect_db.load.publish.additions import list_additions
 from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
 from inspect_db.schema import expand, quote_name
-from inspect_db.schema.coverage import has_backup_history, missing_evidence_message
+from inspect_db.schema.coverage import has_backup_history, select_if_covered
 from inspect_db.schema.unrecorded import is_unrecorded
 
 #: The position in each file from which the new build has read other bytes. Comparing only the
@@ -94,13 +94,8 @@ def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory
 
 
 def _has_history(connection: apsw.Connection, schema: str) -> bool:
-    try:
-        connection.execute(f"select 1 from {schema}.lifecycle_records limit 1").fetchall()
-    except apsw.SQLError as error:
-        if missing_evidence_message(error) is None:
-            raise
-        return False  # partial evidence, such as one topic
-    return True
+    sql = f"select count(*) from (select 1 from {schema}.lifecycle_records limit 1)"
+    return bool(select_if_covered(connection, sql))
 
 
 def read_stored_options(connection: apsw.Connection) -> tuple[str, int]:

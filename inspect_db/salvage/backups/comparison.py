@@ -36,7 +36,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import is_verified, may_fail_checksum
-from cursus.evidence.restores import collect_restores, read_listed_history
+from cursus.evidence.restores import read_listed_history, read_restores
 from cursus.formats import timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
@@ -293,8 +293,7 @@ class Comparison:
         Without groups, the content looks as if somebody had deleted each topic. But the empty logs
         of ``__consumer_offsets`` would then have kept their times.
         """
-        was_installed = collect_restores(read_listed_history(self.evidence))
-        if not self.backup.is_of_series or was_installed:
+        if not self.backup.is_of_series or read_restores(self.evidence):
             return False
         logs = [it for it in self.evidence.entries if it.kind is layout.FileKind.SEGMENT_LOG]
         if not logs or any(it.mtime_ns < self.backup.changed_ns for it in logs):

@@ -33,8 +33,12 @@ _BYTES_BY_CLASS: Final = (
     (RESTORE_LINE, 1 << 20),
     (re.compile(rb'"kind"\s*:\s*"(?:repair|records_kept|orphan_archived)"'), 1 << 20),
     (re.compile(rb'"kind"\s*:\s*"group_moved"'), 1 << 20),
-    (re.compile(rb""), 4 << 20),  # the work of a broker, and lines that cannot be decoded
+    (re.compile(rb'"kind"\s*:\s*"offsets_reset"'), 1 << 20),  # any consumer can send these
+    (re.compile(rb""), 3 << 20),  # topics, deleted groups, and lines that cannot be decoded
 )
+#: A longer line loses its values, so that it cannot fill the room of its class.
+_MAX_LINE_BYTES: Final = 1 << 19
+_TIME: Final = re.compile(rb'"(?:restored_)?at"\s*:\s*"([-0-9]{10}T[0-9:.]+)Z"')
 DECODING_ERRORS: Final = (ValueError, OverflowError, RecursionError, msgspec.ValidationError)
 
 Time = Annotated[datetime, msgspec.Meta(tz=True)]
@@ -97,8 +101,14 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def encode(operations: Iterable[Operation]) -> bytes:
     """Return the lines of these operations."""
-    lines = (json.dumps(msgspec.to_builtins(it), separators=(",", ":")) for it in operations)
-    return "".join(f"{line}\n" for line in lines).encode()
+    return b"".join(map(_encode_line, operations))
+
+
+def _encode_line(operation: Operation) -> bytes:
+    line = json.dumps(msgspec.to_builtins(operation), separators=(",", ":"))
+    if len(line) > _MAX_LINE_BYTES and operation.details != (mark := {"too_long": True}):
+        return _encode_line(msgspec.structs.replace(operation, old=None, new=None, details=mark))
+    return f"{line}\n".encode()
 
 
 def decode(data: bytes) -> Iterator[tuple[int, Operation]]:
@@ -120,19 +130,20 @@ def extend(data: bytes, lines: bytes) -> bytes:
     """Return the content of the file with more lines.
 
     If that is too long, each class of lines loses its oldest. A first line of the kind
-    ``forgotten`` then has the time of the last operation that was dropped.
+    ``forgotten`` then has the latest time of all that was dropped.
     """
     data += lines if data.endswith(b"\n") or not data else b"\n" + lines
     if len(data) <= MAX_BYTES:
         return data
     room = dict(_BYTES_BY_CLASS)
     kept: list[bytes] = []
-    forgotten: list[Operation] = []
+    times: list[bytes] = []
     for line in reversed(data.splitlines(keepends=True)):
         line_class = next(it for it in room if it.search(line))
         room[line_class] -= len(line)
         if room[line_class] >= 0:
             kept.append(line)
-        elif not forgotten:
-            forgotten = [Operation(it.at, "forgotten") for _, it in decode(line)]
-    return encode(forgotten) + b"".join(reversed(kept))
+        else:
+            times += _TIME.findall(line)
+    mark = b'{"at":"%bZ","kind":"forgotten"}\n' % max(times) if times else b""
+    return mark + b"".join(reversed(kept))

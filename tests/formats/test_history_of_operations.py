@@ -2,6 +2,8 @@
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from cursus.formats import history
 from cursus.formats.history import Actor, Operation
 from cursus.formats.recovery import restore_history
@@ -44,3 +46,29 @@ def test_topics_that_come_and_go_push_out_no_restore_and_no_repair():
     forgotten, repair, *kept = (it for _, it in history.decode(data))
     assert (repair.kind, kept) == ("repair", topics[-len(kept) :])
     assert (forgotten.kind, forgotten.at) == ("forgotten", topics[-len(kept) - 1].at)
+
+
+def test_resets_push_out_no_operation_on_a_topic():
+    reset = history.encode([Operation(NOON, "offsets_reset", group="g" * 1000)])
+    assert CHANGE in history.extend(CHANGE, reset * 9000)
+
+
+def test_a_huge_line_loses_only_its_values():
+    huge = Operation(NOON, "topic_changed", "orders", revision=3, new={"read_acl": ["x" * 9**7]})
+    assert history.extend(CHANGE, history.encode([huge, huge])) == CHANGE + 2 * (
+        b'{"at":"2027-01-05T12:00:00Z","kind":"topic_changed","topic":"orders","revision":3,'
+        b'"details":{"too_long":true}}\n'
+    )
+
+
+@pytest.mark.parametrize(
+    "dropped",
+    [
+        b'{"restored_at": "2027-01-06T00:00:00Z"}'.ljust(9 << 20),
+        b'{"at":"2027-01-06T00:00:00Z","kind":"forgotten"}\n' + CHANGE[:-1].ljust(9 << 20),
+    ],
+    ids=["restore", "later mark"],
+)
+def test_the_mark_has_the_latest_time_of_all_that_is_dropped(dropped):
+    mark = b'{"at":"2027-01-06T00:00:00Z","kind":"forgotten"}\n'
+    assert history.extend(dropped, CHANGE) == mark + CHANGE

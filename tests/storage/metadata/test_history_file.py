@@ -95,7 +95,7 @@ def test_a_full_history_is_replaced_atomically(tmp_path, writer, monkeypatch):
     watch = SyncWatch(tmp_path, monkeypatch)
     writer.append(DELETION)
     kinds = [it.kind for _, it in history.decode((tmp_path / NAME).read_bytes())]
-    assert kinds == ["forgotten", *["topic_created"] * 3, "topic_deleted"]
+    assert kinds == ["forgotten", *["topic_created"] * 2, "topic_deleted"]
     assert watch.unsynced_before("rename", NAME) == {"."}
     assert (watch.unsynced(), os.listdir(tmp_path)) == (set(), [NAME])
 

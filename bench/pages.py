@@ -200,7 +200,7 @@ insert into operations (file_id, position, at, kind, actor, topic, description, 
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :operations)
 select 999996, 100000 + n, strftime('%Y-%m-%dT%H:%M:%S.000000000Z', 1767225600 + n, 'unixepoch'),
        iif(n % 2, 'topic_deleted', 'topic_created'), 'ada', printf('test-%05d', n / 2), 'Made up.',
-       iif(n % 2, null, '{"partitions":8}'), iif(n % 2, '{"groups":["group-000040"]}', null)
+       iif(n % 2, null, '{"partitions":8}'), iif(n % 2, '{"groups":{"group-000040":1}}', null)
 from n;
 
 insert into operations (file_id, position, at, kind, description, source)

@@ -244,8 +244,7 @@ class Lifecycle:
         count = self.manifest.definitions[name].partitions
         logs = enumerate(self._topics.offsets((name, it)) for it in range(count))
         offsets = {str(it): [start, end] for it, (start, _, end) in logs if start < end}
-        epochs = {it: self._groups.epoch(it) for it in groups}
-        return {"offsets": offsets, "groups": groups, "group_epochs": epochs}
+        return {"offsets": offsets, "groups": {it: self._groups.epoch(it) for it in groups}}
 
     def _undeclare(self, name: str, contents: dict[str, Any], by: Actor | None) -> bool:
         definition = self.manifest.definitions[name]

@@ -11,7 +11,6 @@ from typing import Any, Final
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.history import Operation
-from cursus.formats.recovery.restore_history import Restore
 
 _MAX_ITEMS: Final = 6
 _MAX_VALUE_LENGTH: Final = 80
@@ -35,7 +34,7 @@ def describe_operation(operation: Operation) -> str:
             offsets = (f"{_show(offset)} in partition {_show(it)}" for it, offset in old.items())
             return f"Deleted the group{_list(', which stood at ', offsets)}."
         case "offsets_reset" | "group_moved":
-            return f"Moved{_list(' ', (f'partition {it}' for it in changes)) or ' no offset'}."
+            return f"Moved{_list(' ', (f'partition {it}' for it in changes)) or ' offsets'}."
         case "repair":
             files = details.get("files")
             paths = _list("", map(_show, files)) if isinstance(files, list) else ""
@@ -48,17 +47,12 @@ def describe_operation(operation: Operation) -> str:
             return "The history was full, and has dropped operations up to this time."
 
 
-def describe_restore(restore: Restore) -> str:
-    """Return the sentence of a restore, a rebuild or a recovery. Its paths have their columns."""
-    return f"Installed a {'backup' if restore.kind == 'restore' else restore.kind}."
-
-
 def _describe_removed(details: dict[str, Any]) -> str:
     offsets, groups, text = details.get("offsets"), details.get("groups"), ""
     if isinstance(offsets, dict):
         spans = (f"{_show_span(span)} of partition {_show(it)}" for it, span in offsets.items())
         text += _list(", which removed ", spans)
-    if isinstance(groups, list):
+    if isinstance(groups, dict):
         text += _list(f". This ended the group{'s' * (len(groups) > 1)} ", map(_show, groups))
     return text
 

@@ -19,7 +19,7 @@ _RESTORE: Final = f"kind in {_RESTORE_KINDS}"
 #: The overview has room for one operation of each kind.
 _MAX_LATEST: Final = 12
 _ENDED_GROUP: Final = """kind in ('topic_truncated', 'topic_deleted')
-    and ?2 in (select value from json_each(details, '$.groups'))"""
+    and ?2 in (select key from json_each(details, '$.groups'))"""
 #: Many operations of one kind must not hide the only one of another kind.
 _LATEST_OF_EACH_KIND: Final = """
 select * from operations where position in (

@@ -125,14 +125,15 @@ def _expand_begins_batch(group: str, ended: str, last_commit: str, window: str) 
     )
 
 
-def _expand_next_reset(topic: str, time: str) -> str:
+def _expand_next_reset(topic: str, time: str, position: str = "0") -> str:
     """Return SQL for the time of a topic's first recorded truncation or deletion from ``time`` on.
 
-    A column needs its table's name here.
+    It does not precede ``position`` in the history. A column needs its table's name here.
     """
     return (
         f"(select min(reset.at) from operations as reset where reset.topic = {topic} and "
-        f"reset.kind in ('topic_truncated', 'topic_deleted') and reset.at >= {time})"
+        f"reset.kind in ('topic_truncated', 'topic_deleted') and reset.at >= {time} and "
+        f"reset.position >= coalesce({position}, 0))"
     )
 
 

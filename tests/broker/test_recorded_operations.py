@@ -71,10 +71,10 @@ def test_each_operation_has_its_time_its_account_and_its_values(tmp_path, storag
         "kind=offsets_reset group=g epoch=1 revision=3 old={'1': 2} new={'1': 3}",
         "kind=group_deleted group=g epoch=1 old={'0': 0, '1': 3}",
         "kind=topic_truncated epoch=2 revision=3 "
-        "details={'offsets': {'1': [0, 3]}, 'groups': ['h'], 'group_epochs': {'h': 1}}",
+        "details={'offsets': {'1': [0, 3]}, 'groups': {'h': 1}}",
         "kind=topic_deleted epoch=2 revision=3 "
         "old={'partitions': 2, 'retention_hours': 1, 'min_in_sync_replicas': 1} "
-        "details={'offsets': {}, 'groups': [], 'group_epochs': {}}",
+        "details={'offsets': {}, 'groups': {}}",
     ]
 
 

@@ -91,7 +91,9 @@ def test_an_update_beside_a_broker_waits_for_the_end_of_a_line(capsys):
             assert HISTORY.name not in capsys.readouterr().err
         HISTORY.write_bytes(b"\0\n" + LINE[:-9])
         assert not run(["build", "log", "-o", "a.db", "--update"])
-        assert f"warning: {HISTORY.name} is damaged" in capsys.readouterr().err
+        warning = " ".join(capsys.readouterr().err.split())
+        assert f"warning: {HISTORY.name} is damaged in line 1," in warning
+        assert "Delete such lines while no broker runs" in warning
 
 
 def test_a_rewrite_during_a_build_is_no_finding_even_if_no_file_can_be_held(monkeypatch, capsys):

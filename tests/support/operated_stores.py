@@ -39,7 +39,9 @@ def write_operated_store(log_dir, more_lines=b""):
         OLD_RESTORE,
         line(1, "topic_created", "orders", epoch=1, revision=1, new={"partitions": 2} | week),
         line(2, "topic_changed", "orders", NOBODY, epoch=1, revision=2, old=week, new=hour),
-        line(3, "topic_deleted", "carts", details={"offsets": {"0": [0, 5]}, "groups": ["mail"]}),
+        line(
+            3, "topic_deleted", "carts", details={"offsets": {"0": [0, 5]}, "groups": {"mail": 1}}
+        ),
         RESTORE,
         line(6, "group_moved", "orders", BOB, group="billing", old={"0": 1006}, new={"0": 4}),
         line(7, "repair", "orders", Actor(account="root"), partition=1, details={"records": 3}),

@@ -11,40 +11,36 @@ from cursus.formats import history, timestamps
 from cursus.formats.history import Actor, Operation
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.restore_history import Restore
-from inspect_db.load.operation_text import describe_operation, describe_restore
+from inspect_db.load.operation_text import describe_operation
 from inspect_db.load.writer import Row, Writer
 
 #: No writer nests values this deeply, and SQLite has a limit.
 _MAX_DEPTH: Final = 8
+_TOO_LONG: Final = " Its values were too long to record."
 
 
-def load_operations(writer: Writer, data: bytes) -> int:
-    """Insert a row for each line that can be decoded, and return their number."""
+def load_operations(writer: Writer, data: bytes) -> int | None:
+    """Insert a row for each line that can be decoded, and return where the first other begins."""
     rows = {position: _convert_operation(it) for position, it in history.decode(data)}
     rows |= {position: _convert_restore(it) for position, it in restore_history.decode(data)}
-    writer.insert(
-        "operations",
-        (
-            {"file_id": layout.RESTORE_HISTORY, "position": it, "length": len(line), **rows[it]}
-            for it, line in history.split_lines(data)
-            if it in rows
-        ),
-    )
-    return len(rows)
+    lengths = {position: len(line) for position, line in history.split_lines(data)}
+    file = {"file_id": layout.RESTORE_HISTORY}
+    placed = ({**file, "position": it, "length": lengths[it], **rows[it]} for it in sorted(rows))
+    writer.insert("operations", placed)
+    return min(lengths.keys() - rows.keys(), default=None)
 
 
 def _convert_operation(operation: Operation) -> Row:
     old, new, details = map(_clean, (operation.old, operation.new, operation.details))
     paths = {name: (operation.details or {}).get(name) for name in ("source", "archive")}
+    text = describe_operation(structs.replace(operation, old=old, new=new, details=details))
     return {
         "at": timestamps.from_datetime(operation.at),
         "kind": operation.kind,
         "topic": operation.topic,
         "partition": _limit(operation.partition, bits=63),
         "group_name": operation.group,
-        "description": describe_operation(
-            structs.replace(operation, old=old, new=new, details=details)
-        ),
+        "description": text + _TOO_LONG * ("too_long" in (details or ())),
         "old_values": _to_json(old),
         "new_values": _to_json(new),
         "details": _to_json(details),
@@ -60,7 +56,7 @@ def _convert_restore(restore: Restore) -> Row:
     return {
         "at": timestamps.from_datetime(restore.restored_at),
         "kind": restore.kind,
-        "description": describe_restore(restore),
+        "description": f"Installed a {'backup' if restore.kind == 'restore' else restore.kind}.",
         "details": None if moved is None else _to_json({"moved_groups": moved}),
         "went_back_to": restore.went_back_to and timestamps.from_datetime(restore.went_back_to),
         "source": restore.source,

@@ -30,7 +30,7 @@ TABLES: Final = (
     *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
     *("committed_offsets", "partitions", "snapshots", "snapshot_offsets", "consumer_groups"),
     *("findings", "_base_offsets", "_consumer_records", "_group_totals", "_histories"),
-    *("lifecycle_records", "removals", "lost_offsets", "_listed_topics"),
+    *("lifecycle_records", "removals", "lost_offsets", "_listed_topics", "operations"),
 )
 #: The reasons for records that precede the start of a log, and are not known to be lost.
 _REMOVED: Final = ("retention", "removed")

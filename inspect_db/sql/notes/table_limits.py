@@ -116,8 +116,8 @@ class Limit:
     queries: tuple[str, ...]
     sql: str
     text: str
-    #: What the names are.
-    field: NameField = "topic"
+    #: What the names are. With ``None``, they are the ``{sentences}`` of the note.
+    field: NameField | None = "topic"
     #: If there are any, the limit affects only a statement that reads one of these columns.
     columns: tuple[str, ...] = ()
     omits_rows: bool = True
@@ -152,10 +152,10 @@ class Limit:
         ends: list[str | None] = []
         for limit, scope in asked:
             rows = _select(connection, limit.sql, scope, schema)
-            found = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
-            names = scope.select_names(self.field, found) if scope.tests else list(found)
-            remarks |= {name: found[name] for name in names}
-            if names and limit.end_sql:
+            found = {from_name(name): f" ({rest[0]})" if any(rest) else "" for name, *rest in rows}
+            kept = scope.select_names(self.field, found) if self.field and scope.tests else found
+            remarks |= {name: found[name] for name in kept}
+            if kept and limit.end_sql:
                 rows = _select(connection, limit.end_sql, scope, schema)
                 ends += [_format_next_second(end) for (end,) in rows]
         if not remarks:
@@ -163,6 +163,7 @@ class Limit:
         names = sorted(remarks, key=lambda name: name not in quoted)
         note = self.text.format(
             names=format_names(names, remarks),
+            sentences=" Also, ".join(names),
             s="s" if names[1:] else "",
             ies="ies" if names[1:] else "y",
             cause=_explain_missing_history(connection, schema) if self.end_sql else "",
@@ -202,22 +203,6 @@ class _RestoreLimit(Limit):
         note = describe_restores(list(dict.fromkeys(restores)))
         prefix = "" if schema == "main" else f"{schema}: "
         return note and IncompleteNote(prefix + self.text + note, misleads=True)
-
-
-@dataclass(frozen=True, slots=True)
-class _GeneralLimit(Limit):
-    """Its SQL selects the sentences of the note. The ``text`` only tells it from other limits."""
-
-    def describe_all(
-        self,
-        connection: SqlConnection,
-        asked: Sequence[tuple[Limit, Scope]],
-        schema: str,
-        quoted: frozenset[str] = frozenset(),
-    ) -> str | None:
-        rows = (row for it, scope in asked for row in _select(connection, it.sql, scope, schema))
-        note = " Also, ".join(dict.fromkeys(sentence for (sentence,) in rows))
-        return IncompleteNote(note if schema == "main" else f"{schema}: {note}") if note else None
 
 
 def _read_sql(name: str) -> str:
@@ -325,11 +310,12 @@ UNDONE_RECORDS: Final = replace(
 UNDONE_OPERATIONS: Final = replace(
     UNDONE_RECORDS, tables=("operations",), queries=(), text="operations can be missing, because "
 )
-MISSING_OPERATIONS: Final = _GeneralLimit(
+MISSING_OPERATIONS: Final = Limit(
     tables=("operations", "events", "passed_records"),
     queries=("timeline", "topic_history", "forward_steps"),
     sql=_read_sql("missing_operations"),
-    text="missing operations",
+    text="{sentences}",
+    field=None,
 )
 UNRECORDED_OPERATIONS: Final = replace(
     MISSING_OPERATIONS, tables=("operations",), queries=(), sql=_read_sql("unrecorded_operations")
@@ -378,7 +364,6 @@ _REMOVED_TRANSACTIONS: Final = replace(
     queries=("transaction_outcomes",),
     sql=_read_sql("removed_transactions"),
 )
-#: Only the groups of a topic show that it was deleted.
 _RECREATED_TOPICS: Final = Limit(
     tables=(
         *(*REMOVED_RECORDS.tables, *_REMOVED_APPLICATION_RECORDS.tables),
@@ -386,7 +371,7 @@ _RECREATED_TOPICS: Final = Limit(
     ),
     queries=(*_REMOVED_APPLICATION_RECORDS.queries, *_REMOVED_TRANSACTIONS.queries),
     sql=_read_sql("recreated_topics"),
-    text="somebody has probably deleted and recreated topic{s} {names}, which removed the earlier "
+    text="somebody has deleted and recreated topic{s} {names}, which removed the earlier "
     "records. See the query topic_history.",
     summary=REMOVED_RECORDS.summary,
 )

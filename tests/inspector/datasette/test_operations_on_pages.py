@@ -167,7 +167,7 @@ def test_odd_names_and_values_stay_text(tmp_path):
     odd, url = "<i>\x1b\0\udcff", "~3Ci~3E~1B~00~FF"
     values = {odd: [odd], "nested": {odd: odd}}
     lines = line(9, "topic_changed", odd, Actor(principal=odd, address=odd), new=values)
-    lines += line(9, "topic_deleted", odd, details={"groups": [odd]})
+    lines += line(9, "topic_deleted", odd, details={"groups": {odd: 1}})
     lines += line(9, "offsets_reset", "orders", group=odd, old={"0": odd}, new={"0": 1, odd: []})
     site = Site({"a": build(tmp_path, lines)})
     for path in ("", "/timeline", "/topics", f"/topic/{url}", f"/group/{url}"):

@@ -7,9 +7,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from support.topic_epochs import World, run_random_actions
+from support.topic_epochs import SECOND, World, run_random_actions
 
 import inspect_db
+from cursus.formats import history
 from cursus.formats.history import Actor
 from inspect_db.db.database import read_connection
 from inspect_db.db.digest import digest
@@ -174,12 +175,136 @@ def test_a_forward_step_is_a_reset_if_one_is_recorded(world):
         assert database.sql(sql).rows == [("Moved partition 0 from 2 to 12.",)]
 
 
+def test_a_reset_counts_only_in_the_partitions_that_it_moved(world):
+    world.create("t", 2)
+    world.register("g", "t")
+    for partition in (0, 1):
+        world.send("t", partition, 12)
+        world.read("g", partition, 2)
+    world.storage.reset_offsets("g", "t", {0: 12})
+    for (topic, _), log in world.storage.partitions.items():
+        if topic != "t":
+            log.roll()
+    world.compact_offsets()
+    with build(world) as database:
+        steps = database.query("forward_steps", group="g").dicts()
+        assert [(it["partition"], it["reset"]) for it in steps] == [(0, 1), (1, 0)]
+        missed = database.query("never_received", group="g").rows
+        assert [it[2:9] for it in missed] == [(0, 2, 11, 10, None, "reset", "certain")]
+
+
+@pytest.mark.parametrize(
+    ("end", "why"),
+    [
+        (lambda it: it.delete_group("g"), "Only the group was deleted."),
+        (lambda it: it.truncate("t"), "The topic was truncated or deleted then, so the records"),
+    ],
+)
+def test_an_ended_epoch_has_its_recorded_cause(world, end, why):
+    world.create("t")
+    read_twelve(world)
+    end(world)
+    world.register("g", "t")
+    with build(world) as database:
+        (row,) = database.query("never_received", group="g").dicts()
+    assert why in row["why"]
+
+
+@pytest.mark.parametrize(("recorded", "remark"), [(True, ""), (False, " (probably)")])
+def test_the_note_on_a_recreated_topic_doubts_only_an_inference(world, recorded, remark):
+    world.recorded = recorded
+    world.create("t")
+    if not recorded:
+        read_twelve(world)
+        world.register("h", "t")
+    world.delete("t")
+    world.create("t")
+    read_twelve(world)
+    with build(world) as database:
+        (note,) = database.sql("select count(*) from records where topic = 't'").notes
+    assert note.startswith(f'somebody has deleted and recreated topic "t"{remark}, which')
+
+
+@pytest.mark.parametrize("step", range(1, 6))
+@pytest.mark.parametrize(
+    ("end", "cause", "repeated"),
+    [("leave", "group_deleted", 12), ("delete", "topic_recreated", None)],
+)
+def test_a_clock_that_steps_back_changes_no_recorded_cause(world, step, end, cause, repeated):
+    world.create("t")
+    actions = (
+        lambda: world.truncate("t"),
+        lambda: read_twelve(world),
+        lambda: world.delete_group("g") if end == "leave" else world.delete("t"),
+        lambda: end == "leave" or world.create("t"),
+        lambda: read_twelve(world),
+    )
+    for number, action in enumerate(actions, 1):
+        world.now -= 330 * SECOND * (number == step)
+        action()
+    with build(world) as database:
+        assert database.sql("select cause, repeated_at_most from offset_losses").rows == [
+            (cause, repeated)
+        ]
+        assert sorted(list_events(database)) == [
+            (it, "certain")
+            for it in (
+                "created",
+                *["created", "deleted"] * (end == "delete"),
+                "group_ended",
+                "truncated",
+            )
+        ]
+
+
+def test_lines_from_before_a_translation_explain_nothing_after_it(world):
+    world.recorded = False
+    world.create("t")
+    world.storage.alter_topic("t", {"retention_bytes": 1})  # as the private broker does
+    read_twelve(world)
+    world.delete_group("g")
+    read_twelve(world)
+    world.operations_file.write_text(  # by a clock that was ahead
+        f'{AT}"kind":"topic_created","topic":"t","epoch":1,"revision":1}}\n'
+        f'{AT}"kind":"topic_deleted","topic":"t","epoch":1,"revision":1,'
+        '"details":{"groups":{"g":1}}}\n'
+        f'{AT}"kind":"topic_created","topic":"t","epoch":1,"revision":1}}\n'
+        '{"restored_at":"2020-01-01T00:00:00Z","went_back_to":null,"source":"/a","archive":null}\n'
+    )
+    with build(world) as database:
+        assert database.sql("select count(ended_by) from group_lives").rows == [(0,)]
+        assert database.sql("select cause from offset_losses").rows == [("group_deleted",)]
+        assert ("changed", "certain") not in list_events(database)
+
+
+def test_a_line_without_its_values_still_ends_the_groups(world, monkeypatch):
+    world.create("t")
+    read_twelve(world)
+    monkeypatch.setattr(history, "_MAX_LINE_BYTES", 100)
+    world.truncate("t")
+    with build(world) as database:
+        assert list_events(database, "why")[1:] == [
+            ("truncated", "certain", "Truncated the topic. Its values were too long to record."),
+            ("group_ended", "certain", "The truncation or deletion of the topic ended it."),
+        ]
+
+
+def test_a_corrupt_record_causes_no_note_on_operations(world):
+    world.create("t")
+    read_twelve(world)
+    _, path = world.segments("t", 0)[0]
+    path.write_bytes(path.read_bytes().replace(b"xx", b"xy", 1))
+    with build(world) as database:
+        assert database.sql("select * from records").notes
+        assert not database.sql("select * from operations, restores").notes
+
+
 def test_edited_lines_give_valid_rows(world):
     deep = "[" * 1500 + "]" * 1500
     lines = (
         '"kind":"topic_changed","topic":"t","old":{"a":NaN},"new":{"a":"\\ud800","b":1e999}}',
         f'"kind":"topic_changed","topic":"t","new":{{"a":{deep}}},"epoch":{10**30}}}',
-        '"kind":"topic_deleted","topic":"t","details":{"offsets":7,"group_epochs":[[1]]}}',
+        '"kind":"topic_deleted","topic":"t","details":{"offsets":7,"groups":[[1]]}}',
         f'"kind":"repair","partition":{10**30},"details":{{"records":"x","source":3}}}}',
         f'"kind":"offsets_reset","new":{json.dumps(dict.fromkeys(range(1000), 1))}}}',
     )

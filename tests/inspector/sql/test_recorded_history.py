@@ -299,6 +299,26 @@ def test_a_corrupt_record_causes_no_note_on_operations(world):
         assert not database.sql("select * from operations, restores").notes
 
 
+def test_retention_is_not_blamed_for_what_a_reset_has_skipped(world):
+    world.create("t")
+    read_twelve(world)
+    world.send("t", 0, 88)
+    world.storage.reset_offsets("g", "t", {0: 100})
+    world.retain("t", 0)
+    with build(world) as database:
+        rows = database.query("never_received", group="g").rows
+    assert [(*it[3:5], *it[7:9]) for it in rows] == [
+        (12, 99, "reset", "certain"),
+        (0, 11, "retention", "unknown"),
+    ]
+
+
+def test_an_archived_orphan_was_not_deleted(world):
+    world.operations_file.write_text(f'{AT}"kind":"orphan_archived","topic":"t"}}\n')
+    with build(world) as database:
+        assert list_events(database) == [("archived", "certain")]
+
+
 def test_edited_lines_give_valid_rows(world):
     deep = "[" * 1500 + "]" * 1500
     lines = (

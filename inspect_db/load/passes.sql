@@ -40,7 +40,7 @@ logs as materialized (
 -- Truncating or deleting a topic ends its groups, so a life has read only one log. `counts` is null
 -- if nothing shows which.
 lives as materialized (
-    select group_name, logs.topic, first_epoch, f.began, g.disputed, case
+    select group_name, logs.topic, first_epoch, f.began, g.disputed as disputed_life, case
         when g.state = 'live' and first_epoch = @life(g.group_name, g.epoch) then true
         when last_at <= born or last_at < empty_until then false
         when last_at >= seen_at then true
@@ -70,24 +70,31 @@ steps as (
     select r.*, i.partition, i.committed_offset, i.committed_offset, null, null
     from runs as r cross join initial_offsets as i using (file_id, position, topic)
     where i.partition >= 0
-)
-select null, topic, partition, group_name, false, low, high, first_epoch, epoch, revision, at,
-    disputed is 1 or case
-        when history_id is null then revision > 0 or epoch <> first_epoch
-        when previous is null then revision > 1 or began is null
-        else revision - previous > 1
-    end,
-    iif(disputed, '9', hidden_until), history_id, iif(history_id is null, null, file_id), position,
-    last_revision, first_digit, digits
-from (
-    select *, max(high) over (
+),
+advances as (
+    select *, coalesce(max(high) over (
         partition by topic, partition, group_name order by epoch, revision, history_id is null, high
         rows between unbounded preceding and 1 preceding
-    ) as reached
+    ), 0) as reached
     from steps join counted using (group_name, topic, first_epoch)
     where counts
 )
-where high > coalesce(reached, 0);
+-- The snapshot `e` ends a stretch. Of those that end at the same offset, only the first one counts.
+select null, topic, partition, group_name, false, low,
+    coalesce(low + substr(e.moves, first_digit, digits), low) as stretch_high, first_epoch, epoch, a.revision, at,
+    disputed_life is 1 or case
+        when a.history_id is null then a.revision > 0 or epoch <> first_epoch
+        when previous is null then a.revision > 1 or began is null
+        else a.revision - previous > 1
+    end,
+    iif(disputed_life, '9', hidden_until), a.history_id, iif(a.history_id is null, null, a.file_id), a.position,
+    min(e.revision) - 15, first_digit, digits
+from advances as a
+left join _consumer_records as e on e.history_id = iif(high > low, a.history_id, null)
+    and e.revision between a.revision and a.last_revision and (a.last_revision - e.revision) % 16 = 0
+    and (+e.file_id, e.base) = (a.file_id, a.position)
+where high > reached and stretch_high > reached
+group by a.file_id, a.position, topic, partition, stretch_high;
 
 -- The operation says what a reset has skipped, even if compaction has removed its commit.
 insert into _passes (topic, partition, group_name, is_reset, low, high, first_epoch, epoch, revision, at)

@@ -177,6 +177,13 @@ def test_a_rare_history(create, expected, tmp_path):
     assert found == [*expected, (None, None, None, None)]
 
 
+def test_a_long_run_with_a_pause_has_the_first_commit_beyond_each_record(tmp_path):
+    """The commits span four stretches of `_passes`, two of which end at the same offset."""
+    store = create_store(*[1] * 18, 2, *[3] * 32, 4)
+    sql = "select revision from passed_records order by record_offset"
+    assert rows(store.build(tmp_path), sql) == [(1,), (19,), (20,), (52,)]
+
+
 def test_without_times_an_ended_life_may_be_of_another_log(tmp_path):
     store = create_store(4)
     store.delete("billing", "orders")
@@ -225,9 +232,9 @@ def long_history(tmp_path_factory):
     [
         ("topic = 'orders' and partition = 0 and record_offset = 2000", 2, 5_000),
         ("group_name = 'mailer' and record_offset between 2000 and 2009", 10, 16_000),
-        # This reads the time of every record, but searches the commits only for the result.
-        ("appended_at between '2027-01-01' and '2027-01-02'", 20, 600_000),
-        ("true", 7998, 12_000_000),
+        # This reads each second with records, which here is each record, and then only the result.
+        ("appended_at between '2027-01-01' and '2027-01-02'", 20, 200_000),
+        ("true", 7998, 5_000_000),
     ],
 )
 def test_the_cost_follows_the_result(long_history, connect, condition, count, max_steps):

@@ -50,9 +50,9 @@ def command(
         if questions is not None:
             hint = f". {HISTORY_HINT}" if history else ""
             raise click.UsageError(f"--check takes no QUESTIONS, because the report has them{hint}")
-        outcome = check_report(source, check, history)
-        print_lines(map(safe_line, [*outcome.details, outcome.conclusion]))
-        return int(not outcome.has_passed)
+        has_passed, lines = check_report(source, check, history)
+        print_lines(map(safe_line, lines))
+        return int(not has_passed)
     if output is None:
         raise click.UsageError("pass -o REPORT to write a report, or --check REPORT to check one")
     write_report(source, questions, output, BuildOptions(as_of, config=config, history=history))

@@ -1,6 +1,6 @@
 -- ## Verdict
 --
--- Would a broker start on these files?
+-- Would a broker start on these files? `first_cause` is the finding that decides it.
 select b.verdict, f.code as first_cause, f.path
 from build as b left join findings as f on f.finding_id = b.first_cause;
 
@@ -10,7 +10,7 @@ select kind, text from incidents order by number;
 -- ## Losses
 --
 -- Which records would a recovery without a backup lose, or deliver again?
-select topic, partition, group_name, aggregate, measure, records, precision
+select topic, partition, group_name, measure, records, precision
 from impact order by number;
 
 -- Which offsets are damaged or missing?
@@ -31,6 +31,9 @@ from offset_losses order by committed_after, group_name, topic, partition;
 select kind, count(*) as operations, min(at) as first, max(at) as last
 from operations group by kind order by kind;
 
--- Who did what, and when? This shows at most the last 5,000 operations.
-select at, kind, actor, description
-from (select * from operations order by position desc limit 5000) order by position;
+-- Who did what, and when? Of more than 5,000 operations, this omits the oldest ones of the most
+-- frequent kinds.
+select at, kind, actor, topic, partition, group_name, description, went_back_to from (
+    select * from operations
+    order by row_number() over (partition by kind order by position desc), position limit 5000
+) order by position;

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, override
+from typing import Final
 
 import apsw
 
@@ -20,20 +20,11 @@ from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.load.backup_history.backups import list_backups
-from inspect_db.opened import Answer, Database
+from inspect_db.opened import Database
+from inspect_db.report.database import ReportDatabase
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.session import QueryResult
 from inspect_db.values import to_sql_name
 
-#: Limits of one result.
-MAX_ROWS: Final = 10_000
-MAX_BYTES: Final = 16 << 20
-#: Prints the digest of a directory. Without ``-z``, sha256sum would escape some names.
-HASH_COMMAND: Final = (
-    "find . -type f -print0 | LC_ALL=C sort -z | xargs -0 sha256sum -z | sha256sum"
-)
-FILES: Final = "SHA-256 of the files"
-ATTRIBUTES: Final = "Digest of the times and modes of the files"
 #: The database has this path in place of the real one.
 _LOG_DIR: Final = "/LOG_DIR"
 _USE_A_BACKUP: Final = "Stop the broker, or make a copy with `cursus backup`, and name that copy"
@@ -84,22 +75,21 @@ class Evidence:
 
     def list_facts(self) -> dict[str, str]:
         """Return the lines of a report that are equal for equal evidence."""
-        facts = {"SHA-256 of the archive" if self.source.archive else FILES: self.main.sha256}
+        what = "archive" if self.source.archive else "files"
+        facts = {f"SHA-256 of the {what}": self.main.sha256}
         if self.main.inner_path:
             facts["Path in the archive"] = self.main.inner_path
         for label, it in self.backups.items():
             facts[f"SHA-256 of {label}, from --history"] = f"{it.sha256} {it.inner_path}".strip()
         return facts
 
-    def digest_attributes(self) -> dict[str, str]:
-        """Return a line on what a copy of a directory can lose, although its files are equal."""
-        if self.source.archive:
-            return {}
-        attributes = [
-            (path, it.st_mode, 0 if stat.S_ISDIR(it.st_mode) else it.st_mtime_ns)
-            for path, it in sorted(self.main.statuses.items())[1:]
-        ]
-        return {ATTRIBUTES: hashlib.sha256(ascii(attributes).encode()).hexdigest()[:16]}
+    def explain(self) -> Iterator[str]:
+        """Yield the text that helps a reader to find and hash the same evidence."""
+        if not self.source.archive:  # without -z, sha256sum would escape some names
+            yield "In the directory, this prints the SHA-256 of the files:"
+            yield "`find . -type f -print0 | LC_ALL=C sort -z | xargs -0 sha256sum -z | sha256sum`"
+        for label, it in self.backups.items():
+            yield f"- {label}, to pass with `--history`, was named {os.path.basename(it.name)}"
 
     @contextmanager
     def open_database(self, options: BuildOptions, built_at: str) -> Iterator[Database]:
@@ -113,7 +103,7 @@ class Evidence:
             except Failure as error:
                 raise Failure(str(error).replace(_LOG_DIR, self.source.name)) from None
             self._remove_place_and_time(path, built_at)
-            with _LimitedDatabase(path, source) as database:
+            with ReportDatabase(path, source) as database:
                 yield database
         for item in (self.main, *self.backups.values()):
             item.require_unchanged()
@@ -121,30 +111,11 @@ class Evidence:
     def _remove_place_and_time(self, path: str, built_at: str) -> None:
         with closing(apsw.Connection(path)) as connection, connection:
             connection.execute("update build set built_at = ?, in_use = null", (built_at,))
-            connection.execute(
-                "update files set size = 0, mtime_ns = 0, modified_at = null "
-                "where type = 'directory'"
-            )
+            blank = "size = 0, mtime_ns = 0, modified_at = null"
+            connection.execute(f"update files set {blank} where type = 'directory'")
             names = [(label, to_sql_name(it.name)) for label, it in self.backups.items()]
             for table in ("history_backups", "_backup_files"):
                 connection.executemany(f"update {table} set backup = ? where backup = ?", names)
-
-
-class _LimitedDatabase(Database):
-    """Stops a statement as soon as its result is too large for a report."""
-
-    @override
-    def _fetch(self, result: QueryResult) -> Answer:
-        rows, size = [], 0
-        for row in result.rows:
-            rows.append(row)
-            size += sum(len(it) for it in row if isinstance(it, str | bytes))
-            if len(rows) > MAX_ROWS or size > MAX_BYTES:
-                raise Failure(
-                    f"a result in a report can have at most {MAX_ROWS:,} rows and "
-                    f"{MAX_BYTES >> 20} MiB; select fewer rows, or count them"
-                )
-        return Answer(result.columns, rows, result.notes)
 
 
 @contextmanager

@@ -19,8 +19,7 @@
     > Note: `…`
 
 Text from the evidence is always a code span, in which Markdown interprets nothing. Comments are
-escaped so that they can neither imitate nor hide a result, and :func:`parse_report` accepts no
-others.
+escaped so that they can neither imitate nor hide a result, and ``parse_report`` accepts no others.
 """
 
 import re
@@ -38,11 +37,18 @@ from inspect_db.values import SqlValue
 
 _SPAN: Final = r"(?<!`)`[^`\n]+`(?!`)"
 _MARKUP: Final = r"[\\`<>|\[~&*$]|(?<![^\W_])_|_(?![^\W_])|^[-=](?=[-= ]*$)"
-_HEAD: Final = re.compile(r"\s*# Report on (?P<title>`.+`)\n+(?P<facts>(?:- [^:`\n]+: `.+`\n)+)")
+#: This line ends the facts, so that no text can pass for one.
+_CAVEAT: Final = (
+    "`inspect-db report SOURCE --check REPORT.md` confirms the hashes above, and the rows and "
+    "notes below each statement. It cannot confirm any other text."
+)
+_HEAD: Final = re.compile(
+    r"\s*# Report on (?P<title>`.+`)\n+(?P<facts>(?:- [^:`\n]+: `.+`\n)+)\n+(?=`inspect-db report )"
+)
 _BLOCK: Final = re.compile(
     r"(?P<fence>`{3,}+)sql\n(?P<statement>(?:(?! *(?P=fence)).*\n)+)(?P=fence)\n+"
-    r"(?P<columns>\|.*\|)\n\|[-:| ]+\|\n(?P<rows>(?:\|.*\|\n)*)(?P<remarks>(?:\n+>.*)+)\n"
-    rf"|(?P<text>(?:{_SPAN}|\\.|[^\\`<>|\[~\n])*+)\n"
+    r"(?P<columns>\|.*\|)\n\|[-:| ]+\|\n(?P<rows>(?:\|.*\|\n)*)(?P<remarks>(?:\n+>.*)+)\n(?!.)"
+    rf"|(?![ \t])(?P<text>(?:{_SPAN}|\\.|[^\\`<>|\[~\n])*+)\n"
 )
 
 
@@ -74,7 +80,7 @@ def format_report(report: Report) -> str:
     """Return the Markdown."""
     lines = [f"# Report on {_format_text(report.title)}", ""]
     lines += [f"- {name}: {_format_text(value)}" for name, value in report.facts.items()]
-    for item in ["", *report.body, ""]:
+    for item in ["", _CAVEAT, "", *report.body, ""]:
         new = [_format_comment(item)] if isinstance(item, str) else [*_format_section(item)]
         lines += new if new[0] or lines[-1] else new[1:]  # one blank line is enough
     return "\n".join(lines)
@@ -137,10 +143,7 @@ def parse_report(text: str) -> Report:
             position, line = block.end(), line + block[0].count("\n")
         return Report(_parse_text(head["title"]), facts, sections)
     except ValueError:
-        raise Failure(
-            f"the part from line {line} on has been edited, or is from a later version: this "
-            "version of `inspect-db report` does not write such Markdown"
-        ) from None
+        raise Failure(f"the part from line {line} on is edited, or of a later version") from None
 
 
 def _parse_section(block: re.Match[str], line: int) -> Section:

@@ -1,7 +1,6 @@
-"""Read a file of questions, and refuse the statements that nobody could check again."""
+"""Read a file of questions: statements, and the comments that become the text."""
 
 import re
-import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -15,16 +14,6 @@ from inspect_db.syntax.lexer import literals_of, tokens_of, words_of
 _COMMENT: Final = re.compile(r"--+(.*)|/\*+((?s:.*?))\*+/")
 #: The decoration at the start of a line in a block comment.
 _MARGIN: Final = re.compile(r"(?m)^[ \t]*\*(?!\S)")
-_TIME_CALL: Final = r"\b(?:date|time|datetime|julianday|unixepoch|strftime|timediff) \("
-_CLOCK: Final = "depends on the clock or the time zone; write a time, or use build.as_of"
-#: What gives another result in another run. The patterns match the words of a statement.
-_UNREPEATABLE: Final = {
-    r"\brandom(?:blob)?(?= \()": "gives another value each time",
-    r"\bcurrent_(?:date|time|timestamp)\b": _CLOCK,
-    rf"{_TIME_CALL} (?:'subsec\w*' )?\)|\bstrftime \( '' \)": _CLOCK,
-    r"\b(?:sqlite_(?:version|source_id)|pragma_database_list)\b": "depends on the machine",
-    r"\bway_out\b": "has steps for one machine and account; `inspect-db verdict` prints them",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +25,9 @@ class Question:
 
     def to_entry(self) -> QueryEntry:
         """Return it in the form of a regression case. Raises :class:`Failure`."""
-        for character in self.statement:
-            if not character.isprintable() and character not in "\n\t":
-                name = f"U+{ord(character):04X} ({unicodedata.name(character, 'control').lower()})"
-                raise Failure(
-                    f"a reader cannot see {name}; replace it, or write char({ord(character)})"
-                )
+        for code in map(ord, self.statement):
+            if not chr(code).isprintable() and chr(code) not in "\n\t":
+                raise Failure(f"U+{code:04X} is invisible; replace it, or write char({code})")
         if self.statement.startswith("."):
             return _read_command(self.statement)
         _check_sql(self.statement)
@@ -85,7 +71,6 @@ def _read_command(line: str) -> QueryEntry:
     command, *words = line.split()
     if command != ".query" or not words or "\n" in line:
         raise Failure("the only command that a report can have is `.query NAME name=value`")
-    _check_sql(f"select * from {words[0]}")
     query = named_queries().get(words[0])
     if query and query.databases:
         raise Failure(f"{query.name} opens another database, which a report cannot vouch for")
@@ -101,21 +86,9 @@ def _read_command(line: str) -> QueryEntry:
 
 
 def _check_sql(sql: str) -> None:
-    words, literals = words_of(sql), literals_of(sql)
+    words = words_of(sql)
     # The connection is read-only, but a pragma could change that, and the later results.
     if words[:1] not in (["select"], ["with"], ["values"]) or ";" in words[:-1]:
-        raise Failure(
-            "a report can only have single statements that begin with select, with or values"
-        )
-    if any(re.search(r"[ \t]\n", it) for it in literals):
-        raise Failure(
-            "a line ends with a space inside a text, which editors remove; use || char(10) ||"
-        )
-    # Only the literals that are special to the functions of time matter.
-    text = " ".join("''" if it[:1] == "'" and it[:7] != "'subsec" else it for it in words)
-    for pattern, cause in _UNREPEATABLE.items():
-        if match := re.search(pattern, text):
-            raise Failure(f"nobody could check this again, because {match[0].split()[0]} {cause}")
-    if re.search(_TIME_CALL, text):
-        for literal in {"now", "localtime", "utc"}.intersection(map(str.lower, literals)):
-            raise Failure(f"nobody could check this again, because '{literal}' {_CLOCK}")
+        raise Failure("a report has only single statements that begin with select, with or values")
+    if any(re.search(r"[ \t]\n", it) for it in literals_of(sql)):
+        raise Failure("a line ends with a space inside a text, which editors remove; use char(10)")

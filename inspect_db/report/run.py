@@ -2,10 +2,9 @@
 
 import os
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from importlib import resources
 from typing import Final
 
@@ -20,16 +19,16 @@ from cursus.host.system import sync_to_disk
 from cursus.host.user_files import read_limited, sync_folder
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.fixtures.old_queries.upgrade import upgrade_entry
 from inspect_db.fixtures.queries import QueryEntry, describe_differences, run_statement
 from inspect_db.load import BuildOptions
 from inspect_db.opened import Database
-from inspect_db.report.evidence import ATTRIBUTES, HASH_COMMAND, Evidence, open_evidence
+from inspect_db.report.evidence import Evidence, open_evidence
 from inspect_db.report.markdown import Report, Section, format_report, list_remarks, parse_report
 from inspect_db.report.questions import Question, read_questions
 from inspect_db.schema import schema_objects
-from inspect_db.sql.catalogue import get_query_or_table
+from inspect_db.sql.catalogue import get_query_or_table, named_queries
 from inspect_db.sql.stored_payloads import MAX_STORED_PAYLOAD_BYTES, reads_payloads
+from inspect_db.syntax.lexer import words_of
 from inspect_db.user_times import parse_period
 from inspect_db.values import to_sql_time
 
@@ -38,15 +37,6 @@ _WRITTEN: Final = "Written at"
 _AS_OF: Final = "Assumed start of the broker (--as-of)"
 _CONFIG: Final = "Settings of the broker (--config)"
 _COUNT: Final = "Statements"
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The ``details`` and the ``conclusion`` of a check. Both still need escapes."""
-
-    has_passed: bool
-    conclusion: str
-    details: Sequence[str] = ()
 
 
 def write_report(path: str, questions: str | None, output: str, options: BuildOptions) -> None:
@@ -63,15 +53,14 @@ def write_report(path: str, questions: str | None, output: str, options: BuildOp
         for item in (evidence.main, *evidence.backups.values()):
             if is_inside(folder, item.path):
                 raise Failure(f"{output} is inside the evidence {item.name}; choose another path")
-        facts = evidence.list_facts() | evidence.digest_attributes()
-        facts |= {f"Name of {k}": os.path.basename(v.name) for k, v in evidence.backups.items()}
+        facts = evidence.list_facts()
         facts[_VERSION] = __version__
         facts[_WRITTEN] = str(to_sql_time(timestamps.from_unix_ns(time.time_ns())))
         facts[_AS_OF] = str(to_sql_time(options.as_of))
         if options.config != StartupConfig():
             facts[_CONFIG] = msgspec.json.encode(options.config).decode()
         facts[_COUNT] = str(len(entries))
-        body: list[Section | str] = [*_explain_check(evidence), ""]
+        body: list[Section | str] = [*evidence.explain(), ""]
         with _open_database(evidence, options, facts[_WRITTEN], entries) as database:
             for it in items:
                 if isinstance(it, str):
@@ -84,79 +73,62 @@ def write_report(path: str, questions: str | None, output: str, options: BuildOp
     _save(output, format_report(report).encode())
 
 
-def check_report(path: str, name: str, history: tuple[str, ...]) -> Outcome:
-    """Check the report in the file ``name``. Raises ``Failure`` and ``OSError``."""
+def check_report(path: str, name: str, history: tuple[str, ...]) -> tuple[bool, list[str]]:
+    """Return whether a report passes, and unescaped lines. Raises ``Failure`` and ``OSError``."""
     with _naming(name):
         report = parse_report(_read_text(name))
         facts, sections = report.facts, [it for it in report.body if isinstance(it, Section)]
-        if missing := {_VERSION, _WRITTEN, _AS_OF, _COUNT} - facts.keys():
-            raise Failure(f'it has been edited: the line "{min(missing)}" is missing')
+        stated = {k: v for k, v in facts.items() if k.startswith(("SHA-256 of ", "Path in the "))}
+        if odd := (facts.keys() - {*stated, _CONFIG}) ^ {_VERSION, _WRITTEN, _AS_OF, _COUNT}:
+            raise Failure(f'the line "{min(odd)}" has been added or removed')
         if facts[_COUNT] != str(len(sections)):
-            raise Failure(
-                f"it has been edited: it has {len(sections)} of {facts[_COUNT]} statements"
-            )
+            raise Failure(f"it was edited: it has {len(sections)} of {facts[_COUNT]} statements")
         config = msgspec.json.decode(facts.get(_CONFIG, "{}"), type=StartupConfig)
         options = BuildOptions(parse_period(facts[_AS_OF]).first, config=config, history=history)
     entries = _read_entries(name, [it.question for it in sections])
     with open_evidence(path, history) as evidence:
-        stated = [it for it in facts.items() if it[0].startswith(("SHA-256", "Path in"))]
-        if details := describe_differences(stated, list(evidence.list_facts().items())):
+        if details := describe_differences([*stated.items()], [*evidence.list_facts().items()]):
             advice = ", and its backups with --history" if "--history" in str(stated) else ""
             text = f"OTHER EVIDENCE: the report is about other files. Name its evidence{advice}."
-            return Outcome(False, text, details)
-        is_same_version = facts[_VERSION] == __version__
+            return False, [*details, text]
         with _open_database(evidence, options, facts[_WRITTEN], entries) as database:
-            for section in sections:
-                try:
-                    lines = _compare(database, section, entries[section.question], is_same_version)
-                except Failure as error:
-                    lines = [f"fails: {error}"]
-                if lines:
-                    question = section.question
-                    details.append(f"line {question.line}: {' '.join(question.statement.split())}")
-                    details += (f"  {line}" for line in lines)
+            for it in sections:
+                details += _compare(database, it, entries[it.question])
+    is_same_version = facts[_VERSION] == __version__
     if not details:
         count = format_quantity(len(sections), "statement")
-        return Outcome(True, f"PASSED: the same evidence, and the same rows and notes for {count}.")
+        version = "" if is_same_version else f"the version {facts[_VERSION]}, "
+        return True, [
+            f"Not confirmed: {version}the text, the names of the inputs, the time of writing, and "
+            "that no statement was removed or replaced.",
+            f"PASSED: the same evidence, and the same rows and notes for {count}.",
+        ]
+    text = "EDITED: the evidence and the version are the same, but the results are not."
     if not is_same_version:
         text = (
             f"OTHER VERSION: the evidence is the same, but the report is from {facts[_VERSION]}, "
             f"and this is {__version__}. The later one may have corrected a result. To rule out "
             f"an edit, check the report with {facts[_VERSION]}."
         )
-    elif facts.get(ATTRIBUTES) != evidence.digest_attributes().get(ATTRIBUTES):
-        text = (
-            "OTHER FILE TIMES: the files have the same content, but other times or modes, on which "
-            "a result can depend. To rule out an edit, check a copy that `cp -a` has made."
-        )
-    else:
-        text = "EDITED: the evidence and the version are the same, but the results are not."
-    return Outcome(False, text, details)
+    elif not evidence.source.archive:  # its hash does not cover the times and modes
+        text = "EDITED OR OTHER FILE TIMES: only the results differ. A copy must come from `cp -a`."
+    return False, [*details, text]
 
 
-def _compare(
-    database: Database, section: Section, entry: QueryEntry, is_same_version: bool
-) -> list[str]:
-    columns, rows = section.result.columns, section.result.rows
-    lines = []
-    if not is_same_version:  # that version may have had other tables and columns
-        upgrade = upgrade_entry(database, {**entry, "columns": columns, "rows": rows})
-        entry, columns, rows = upgrade.entry, upgrade.entry["columns"], upgrade.entry["rows"]
-        lines += [f"cannot check the deleted column {name}" for name, _ in upgrade.dropped]
-    found = run_statement(database, entry)
-    if is_same_version:
-        lines += [f"lacks the column {it}" for it in Counter(found.columns) - Counter(columns)]
-    lines += describe_differences(rows, found.select(columns).rows)
-    remarks = ([[it[2:]] for it in side] for side in (section.remarks, list_remarks(found)))
-    return lines + describe_differences(*remarks)
-
-
-def _explain_check(evidence: Evidence) -> Iterator[str]:
-    history = " --history BACKUPS" if evidence.backups else ""
-    yield f"To check this report, run `inspect-db report SOURCE --check REPORT.md{history}`."
-    yield "That confirms the hashes, rows and notes, but not the text between them."
-    if not evidence.source.archive:
-        yield f"In the directory, this prints the SHA-256 of the files: `{HASH_COMMAND}`"
+def _compare(database: Database, section: Section, entry: QueryEntry) -> list[str]:
+    heading = f"line {section.question.line}: {' '.join(section.question.statement.split())}"
+    try:
+        shown, found = section.result, run_statement(database, entry)
+    except Failure as error:
+        return [heading, f"  fails: {error}"]
+    lines = describe_differences([shown.columns], [found.columns])
+    lines += describe_differences(shown.rows, found.rows)
+    query = named_queries().get(entry.get("query", ""))
+    is_sorted = "order" in words_of(query.sql if query else entry.get("sql", ""))
+    if not lines and is_sorted and shown.rows != found.rows:
+        lines.append("has its rows in another order")
+    lines += describe_differences([*zip(section.remarks)], [*zip(list_remarks(found))])
+    return [heading, *(f"  {it}" for it in lines)] if lines else []
 
 
 def _read_entries(name: str, questions: Sequence[Question]) -> dict[Question, QueryEntry]:

@@ -1,6 +1,8 @@
 """``inspect-db report`` writes Markdown that passes its check anywhere, unless it differs."""
 
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,13 +12,15 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from cursus import __version__
+from cursus import __version__, layout
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
 from inspect_db.fixtures.queries import QueryRows
+from inspect_db.load import BuildOptions
+from inspect_db.report.evidence import open_evidence
 from inspect_db.report.markdown import Report, Section, format_report, list_remarks, parse_report
 from inspect_db.report.questions import Question, read_questions
 
@@ -72,7 +76,7 @@ def edit(old, new, path="r.md"):
 @pytest.mark.slow
 def test_the_hashes_are_those_of_standard_tools_and_the_default_has_no_payload(report):
     text = Path("r.md").read_text()
-    command = text.split("SHA-256 of the files: `")[2].split("`")[0]
+    command = text.split("SHA-256 of the files:\n`")[1].split("`")[0]
     assert f"- SHA-256 of the files: `{shell(f'cd log; {command}')[:64]}`" in text
     shell("tar -Sczf t.tgz log")
     assert report("t.tgz -o a.md") == (0, "Wrote a.md.\n")
@@ -90,11 +94,16 @@ def test_the_hashes_are_those_of_standard_tools_and_the_default_has_no_payload(r
         ("| `2`  ", "| 2  ", '- expected ["billing", 2, 2]'),
         ("| `2`    |\n", "| `2` |\n| `x` | 1 | null |\n", '- expected ["x", 1, null]\nEDITED'),
         ("| 0          |\n", "", "+ found    [0]\nEDITED"),
-        ("> Note: `", "> Note: `not ", '- expected ["Note: `not '),
-        ("> 1 row", "> 2 rows", '- expected ["2 rows"]'),
-        ("'2' as text", "'2' as text, 1 as more", "lacks the column more"),
-        ("## Offsets", "| `x` | 1 | null |", "line 14 on has been edited"),
-        ("## Offsets", "<!--", "line 14 on has been edited"),
+        ("> Note: `", "> Note: `not ", '- expected ["> Note: `not '),
+        ("> 1 row", "> 2 rows", '- expected ["> 2 rows"]'),
+        ("'2' as text", "'2' as text, 1 as more", '"text", "more"]'),
+        ("## Offsets", "| `x` | 1 | null |", "line 14 on is edited"),
+        ("## Offsets", "<!--", "line 14 on is edited"),
+        ("> 1 row", ">11 row", '- expected [">11 row"]'),
+        ("> 1 row\n", "> 1 row\nof 500\n", "on is edited"),
+        ("## Offsets", "    billing  7", "line 14 on is edited"),
+        ("- Statements", "- Approved by: `audit`\n- Statements", '"Approved by" has been added'),
+        ("`3`\n\n", "`3`\n\n- SHA-256 of the backup: `1`\n\n", "does not begin as a report"),
         ("Statements: `3`", "Statements: `4`", "it has 3 of 4 statements"),
         ("- Statements", "- Settings of the broker (--config): `[`\n- Statements", "r.md: Exp"),
         (".query unread", ".query backup_offsets backup=x.db", "opens another database"),
@@ -110,8 +119,35 @@ def test_an_edit_fails_the_check(report, old, new, expected):
 @pytest.mark.slow
 def test_a_report_passes_after_git_and_an_editor_have_saved_it(report):
     Path("r.md").write_text(Path("r.md").read_text().strip(), "utf-8-sig", newline="\r\n")
-    passed = "PASSED: the same evidence, and the same rows and notes for 3 statements.\n"
-    assert report("log --check r.md") == (0, passed)
+    assert report("log --check r.md") == (
+        0,
+        "Not confirmed: the text, the names of the inputs, the time of writing, and that no "
+        "statement was removed or replaced.\n"
+        "PASSED: the same evidence, and the same rows and notes for 3 statements.\n",
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("order", "code"), [("order by 1", 1), ("", 0)])
+def test_the_order_of_rows_counts_if_the_statement_sorts_them(report, order, code):
+    Path("q.sql").write_text(f"select record_offset from records where topic = 'orders' {order}")
+    report("log q.sql -o a.md")
+    for old, new in (("| 0 ", "| x "), ("| 1 ", "| 0 "), ("| x ", "| 1 ")):
+        edit(old, new, "a.md")
+    assert report("log --check a.md")[0] == code
+
+
+@pytest.mark.slow
+def test_the_default_shows_a_restore_before_many_topics_but_no_path(report):
+    at = "2026-01-02T03:04:05Z"
+    restore = {"restored_at": at, "went_back_to": at, "source": "/home/b", "archive": "/home/a"}
+    history = Path("log", layout.RESTORE_HISTORY)
+    history.write_text(f"{json.dumps(restore)}\n{history.read_text() * 5001}")
+    assert report("log -o a.md")[0] == 0
+    text = Path("a.md").read_text()
+    assert "`Installed a backup.`" in text
+    assert re.search(r"`topic_created` +\| `\w+` +\| `orders` ", text)
+    assert "/home" not in text
 
 
 @pytest.mark.slow
@@ -123,25 +159,23 @@ def test_one_byte_in_a_file_that_nothing_reads_is_other_evidence(report):
 
 
 @pytest.mark.slow
-def test_a_report_of_another_version_can_read_what_has_been_deleted(report):
+def test_another_version_is_not_confirmed_and_excuses_no_difference(report):
     edit(VERSION, "inspect-db: `0.1.0`")
-    edit("count(*) from records where topic = 'order'", "count(*) from unreachable_runs")
-    deleted_query = "```sql\n.query lag group=billing\n```\n| `lag` |\n| - |\n| 1 |\n\n> 1 row"
-    Path("r.md").write_text(Path("r.md").read_text().partition("> Note")[0] + deleted_query)
-    edit("Statements: `3`", "Statements: `4`")
-    assert report("log --check r.md")[0] == 0
-    edit("| 2  ", "| 3  ")
+    code, output = report("log --check r.md")
+    assert code == 0
+    assert output.startswith("Not confirmed: the version 0.1.0, the text")
+    edit("'2' as text", "'2' as text, 1 as more")
     code, output = report("log --check r.md")
     assert code == 1
     assert "\nOTHER VERSION: the evidence is the same, but the report is from 0.1.0" in output
 
 
 @pytest.mark.slow
-def test_lost_file_times_are_not_called_an_edit(report):
+def test_lost_file_times_are_named_as_a_possible_cause(report):
     Path("q.sql").write_text("select max(modified_at) from files")
     report("log q.sql -o a.md")
     shell("cp -r log copy")
-    assert "\nOTHER FILE TIMES: " in report("copy --check a.md")[1]
+    assert "\nEDITED OR OTHER FILE TIMES: " in report("copy --check a.md")[1]
     assert report("copy --check r.md")[0] == 0
 
 
@@ -172,7 +206,7 @@ def test_a_report_passes_elsewhere_under_another_account_and_time_zone(report, p
         shell(f"cp -a e {folder}/renamed; cp a.md {folder}; chown -R 65534 {folder}")
         settings = f"cd {folder}; TZ=ABC-9 LC_ALL=C HOME=/none TMPDIR={folder}"
         output = shell(f"{settings} {python} -m inspect_db report renamed --check a.md")
-    assert output.startswith("PASSED")
+    assert "\nPASSED" in output
 
 
 @pytest.mark.slow
@@ -182,6 +216,7 @@ def test_a_report_passes_elsewhere_under_another_account_and_time_zone(report, p
         ("select 1;\n\n-- a\nselect\n x;", "log q.sql -o a.md", "q.sql: line 4: no such column: x"),
         ("with n as (select 1 union all select 1 from n) select * from n", "", "10,000 rows"),
         ("with n as (select 1) delete from files", "", "line 1: attempt to write a readonly"),
+        (".query way_out", "", "`inspect-db verdict` prints them"),
         ("-- nothing", "", "q.sql has no statement"),
         ("select 1", "log q.sql -o r.md", "r.md exists, and is not overwritten"),
         ("select 1", "log q.sql -o log/a.md", "is inside the evidence"),
@@ -210,14 +245,6 @@ def test_a_directory_that_a_broker_uses_or_that_changes_is_refused(report, monke
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("select random()", "random gives another value"),
-        ("select date('NOW')", "'now' depends on the clock"),
-        ("select datetime(0, 'unixepoch', 'localtime')", "'localtime' depends on the clock"),
-        ("select unixepoch()", "unixepoch depends on the clock"),
-        ("select strftime('%s')", "strftime depends on the clock"),
-        ("select current_date", "current_date depends on the clock"),
-        ("select * from way_out", "`inspect-db verdict` prints them"),
-        (".query way_out", "`inspect-db verdict` prints them"),
         ("pragma query_only = 0", "begin with select"),
         ("attach 'x' as x", "begin with select"),
         (".tables", "the only command"),
@@ -232,6 +259,36 @@ def test_what_nobody_could_check_again_is_refused(text, expected):
     with pytest.raises(Failure) as error:
         [it.to_entry() for it in read_questions(text) if isinstance(it, Question)]
     assert expected in str(error.value)
+
+
+@pytest.fixture(scope="module")
+def database(written):
+    with (
+        open_evidence(str(written / "log"), ()) as evidence,
+        evidence.open_database(BuildOptions(0), "2026-01-01T00:00:00.000000000Z") as database,
+    ):
+        yield database
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "expression",
+    [
+        *("random()", '"randomblob"(1)', "current_date", "sqlite_version()", "unixepoch()"),
+        *("date('NOW')", "date('n' || 'ow')", "date(x'6e6f77')", "date('now' || char(0))"),
+        *("strftime('%s')", "time('subsec')", "timediff(as_of, 'now')", "date(0, 'localtime')"),
+        *("built_at > datetime('now')", "(select count(*) from 'way_out')"),
+    ],
+)
+def test_sqlite_refuses_what_depends_on_the_clock_chance_or_the_machine(database, expression):
+    with pytest.raises(Failure, match="nobody could check this again"):
+        database.sql(f"select {expression} from build")
+
+
+@pytest.mark.slow
+def test_the_same_words_are_harmless_elsewhere(database):
+    sql = "select time(1.5, 'unixepoch', 'subsec'), 1 as way_out where 'now' <> 'utc'"
+    assert database.sql(sql).rows == [("00:00:01.500", 1)]
 
 
 def test_comments_become_the_text():
@@ -249,7 +306,7 @@ def test_text_stays_text_and_is_read_back_exactly():
     values = ["a|b", "`", "``x` ", "<b>", "[a](b)", "a\nb\x1b", "\udcff", "\\x7c", "", '""', "null"]
     values += ["1", 1, -1.5, None]
     result = QueryRows(["<i>|"], [[it] for it in values], ("`a` <b>",))
-    section = Section(Question(11, "select '\n```\n';"), result, list_remarks(result))
+    section = Section(Question(13, "select '\n```\n';"), result, list_remarks(result))
     comments = ["<!-- *a* _b_ c_d `e|<f>` \\[g](h)", "```sql", "---"]
     text = format_report(Report("<a>", {"Name": "`<b>"}, [*comments, "", section]))
     (parsed,) = parse_report(text).body

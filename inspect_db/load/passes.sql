@@ -97,11 +97,13 @@ where high > reached and stretch_high > reached
 group by a.file_id, a.position, topic, partition, stretch_high;
 
 -- The operation says what a reset has skipped, even if compaction has removed its commit.
+-- `cursus restore` skips nothing, and a recovery has given the records new offsets.
 insert into _passes (topic, partition, group_name, is_reset, low, high, first_epoch, epoch, revision, at)
 select o.topic, cast(n.key as integer), o.group_name, true, coalesce(json_extract(o.old_values, n.fullkey), 0),
     n.value, @life(o.group_name, o.epoch), o.epoch, o.revision, o.at
 from operations as o cross join json_each(o.new_values) as n
-where o.kind = 'offsets_reset' and n.type = 'integer'
+where o.kind = 'offsets_reset' and n.type = 'integer' and json_extract(o.details, '$.restored') is null
+  and o.position > (select coalesce(max(position), -1) from operations where kind = 'recovery')
   and o.topic is not null and o.group_name is not null and o.epoch is not null and o.revision is not null;
 
 insert into _topic_groups

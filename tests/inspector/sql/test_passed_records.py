@@ -1,5 +1,6 @@
 """When did a group pass a record? The view `passed_records`, against a ledger and in rare cases."""
 
+import json
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
@@ -182,6 +183,26 @@ def test_a_long_run_with_a_pause_has_the_first_commit_beyond_each_record(tmp_pat
     store = create_store(*[1] * 18, 2, *[3] * 32, 4)
     sql = "select revision from passed_records order by record_offset"
     assert rows(store.build(tmp_path), sql) == [(1,), (19,), (20,), (52,)]
+
+
+_AT = "2026-09-08T08:00:00Z"
+_RESET = {"at": _AT, "kind": "offsets_reset", "topic": "orders", "group": "billing", "epoch": 1}
+_RESET |= {"revision": 1, "old": {"0": 0}, "new": {"0": 4}}
+_RECOVERY = {"restored_at": _AT, "kind": "recovery", "source": "/r", "archive": "/a"}
+
+
+@pytest.mark.parametrize(
+    ("lines", "kind"),
+    [
+        ([_RESET], "reset"),
+        ([_RESET | {"details": {"restored": True}}], "commit"),
+        ([_RESET, _RECOVERY | {"went_back_to": None}], "commit"),
+    ],
+)
+def test_a_reset_by_a_restore_or_before_a_recovery_has_skipped_nothing(lines, kind, tmp_path):
+    store = create_store(4)
+    store.files[layout.RESTORE_HISTORY] = "".join(f"{json.dumps(it)}\n" for it in lines).encode()
+    assert rows(store.build(tmp_path), "select distinct kind from passed_records") == [(kind,)]
 
 
 def test_without_times_an_ended_life_may_be_of_another_log(tmp_path):

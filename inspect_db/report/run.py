@@ -22,10 +22,11 @@ from inspect_db.failure import Failure
 from inspect_db.fixtures.queries import QueryEntry, describe_differences, run_statement
 from inspect_db.load import BuildOptions
 from inspect_db.opened import Database
-from inspect_db.report.evidence import Evidence, open_evidence
+from inspect_db.report.evidence import Evidence, Input, open_evidence
 from inspect_db.report.markdown import Report, Section, format_report, list_remarks, parse_report
 from inspect_db.report.questions import Question, read_questions
 from inspect_db.schema import schema_objects
+from inspect_db.sources import find_enclosing_archive
 from inspect_db.sql.catalogue import get_query_or_table, named_queries
 from inspect_db.sql.stored_payloads import MAX_STORED_PAYLOAD_BYTES, reads_payloads
 from inspect_db.syntax.lexer import words_of
@@ -86,30 +87,30 @@ def check_report(path: str, name: str, history: tuple[str, ...]) -> tuple[bool, 
         config = msgspec.json.decode(facts.get(_CONFIG, "{}"), type=StartupConfig)
         options = BuildOptions(parse_period(facts[_AS_OF]).first, config=config, history=history)
     entries = _read_entries(name, [it.question for it in sections])
+    advice = ", and its backups with --history" if "--history" in str(stated) else ""
+    other = f"OTHER EVIDENCE: the report is about other files. Name its evidence{advice}."
+    file = find_enclosing_archive(path) or path  # a changed archive may not unpack, so hash it now
+    if os.path.isfile(file) and (sha256 := Input.read(path, file).sha256) not in stated.values():
+        return False, [f"{file} has the SHA-256 {sha256}", other]
     with open_evidence(path, history) as evidence:
         if details := describe_differences([*stated.items()], [*evidence.list_facts().items()]):
-            advice = ", and its backups with --history" if "--history" in str(stated) else ""
-            text = f"OTHER EVIDENCE: the report is about other files. Name its evidence{advice}."
-            return False, [*details, text]
+            return False, [*details, other]
         with _open_database(evidence, options, facts[_WRITTEN], entries) as database:
             for it in sections:
                 details += _compare(database, it, entries[it.question])
-    is_same_version = facts[_VERSION] == __version__
+    version = "" if facts[_VERSION] == __version__ else f"the version {facts[_VERSION]}, "
     if not details:
         count = format_quantity(len(sections), "statement")
-        version = "" if is_same_version else f"the version {facts[_VERSION]}, "
         return True, [
             f"Not confirmed: {version}the text, the names of the inputs, the time of writing, and "
             "that no statement was removed or replaced.",
             f"PASSED: the same evidence, and the same rows and notes for {count}.",
         ]
     text = "EDITED: the evidence and the version are the same, but the results are not."
-    if not is_same_version:
-        text = (
-            f"OTHER VERSION: the evidence is the same, but the report is from {facts[_VERSION]}, "
-            f"and this is {__version__}. The later one may have corrected a result. To rule out "
-            f"an edit, check the report with {facts[_VERSION]}."
-        )
+    if version:
+        text = f"OTHER VERSION: the evidence is the same, but the report is from {facts[_VERSION]},"
+        text += f" and this is {__version__}. The later one may have corrected a result. To rule"
+        text += " out an edit, check the report with its own version."
     elif not evidence.source.archive:  # its hash does not cover the times and modes
         text = "EDITED OR OTHER FILE TIMES: only the results differ. A copy must come from `cp -a`."
     return False, [*details, text]

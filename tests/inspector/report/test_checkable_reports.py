@@ -159,6 +159,17 @@ def test_one_byte_in_a_file_that_nothing_reads_is_other_evidence(report):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("position", [0, 200])
+def test_an_archive_that_one_byte_has_damaged_is_other_evidence(report, position):
+    shell("tar -Sczf t.tgz log")
+    report("t.tgz q.sql -o a.md")
+    data = bytearray(Path("t.tgz").read_bytes())
+    data[position] ^= 0xFF
+    Path("t.tgz").write_bytes(data)
+    assert "\nOTHER EVIDENCE: " in report("t.tgz --check a.md")[1]
+
+
+@pytest.mark.slow
 def test_another_version_is_not_confirmed_and_excuses_no_difference(report):
     edit(VERSION, "inspect-db: `0.1.0`")
     code, output = report("log --check r.md")

@@ -208,6 +208,7 @@ class GroupSteps:
         topic: str,
         offsets: Mapping[int, int],
         by: Actor | None,
+        is_restored: bool,
         check: Callable[[], None],
     ) -> bool:
         """Commit offsets and record them. As a step, this keeps the history in order."""
@@ -223,7 +224,7 @@ class GroupSteps:
         if revision is not None:
             record = self._recorder.record_reset
             await self._steps.run_file_job(
-                partial(record, live_group.state, topic, revision, old, offsets, by)
+                partial(record, live_group.state, topic, revision, old, offsets, by, is_restored)
             )
         return revision is not None
 

@@ -380,14 +380,17 @@ class Lifecycle:
         offsets: Mapping[int, int],
         *,
         by: Actor | None = None,
+        is_restored: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> bool:
         """Commit offsets, and record that as a reset. Return False if nothing changes.
 
+        ``is_restored`` records that these are saved offsets of the group, which skip nothing.
         ``check`` is called right before the commit, and can refuse it with an exception.
         """
         group, topic = read_text("group", group), read_text("topic", topic)
-        step = partial(self.group_steps.reset, group, topic, dict(read_offsets(offsets)), by, check)
+        offsets = dict(read_offsets(offsets))
+        step = partial(self.group_steps.reset, group, topic, offsets, by, is_restored, check)
         return await self._steps.run(step)
 
     async def delete_group(self, group: str, active_members: int = 0) -> bool:

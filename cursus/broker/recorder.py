@@ -78,12 +78,14 @@ class Recorder:
         old: Mapping[int, int],
         new: Mapping[int, int],
         by: Actor | None,
+        is_restored: bool,
     ) -> None:
         """Record the commit ``revision``, which has changed some of the offsets."""
         moved = [it for it in sorted(new) if old.get(it) != new[it]]
         before, after = ({str(it): offsets.get(it) for it in moved} for offsets in (old, new))
         commit = {"group": group.name, "epoch": group.epoch, "revision": revision}
-        self._record("offsets_reset", topic, by, old=before, new=after, **commit)
+        details = {"restored": True} if is_restored else None
+        self._record("offsets_reset", topic, by, old=before, new=after, details=details, **commit)
 
     def _record_topic(
         self, kind: Kind, topic: TopicDefinition, by: Actor | None, **members: Any

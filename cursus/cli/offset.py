@@ -306,7 +306,7 @@ async def _move_groups(
     if execute:
         for group, moves in pending.items():
             if group not in refusals and (
-                refusal := await _commit_and_verify(client, group, moves)
+                refusal := await _commit_and_verify(client, group, moves, from_file=from_file)
             ):
                 refusals[group] = refusal
     for group, refusal in refusals.items():
@@ -617,11 +617,13 @@ def _describe_passed_offsets(where: str, moves: Sequence[_Move]) -> str:
     )
 
 
-async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
+async def _commit_and_verify(
+    client: Client, group: str, moves: Sequence[_Move], *, from_file: bool
+) -> str | None:
     """Commit the offsets as a member of the group. Return a message if they then differ."""
     for topic in dict.fromkeys(move.topic for move in moves):
         offsets = {move.partition: move.new for move in moves if move.topic == topic}
-        await commit_offsets(client, group, topic, offsets)
+        await commit_offsets(client, group, topic, offsets, is_restored=from_file)
     for move in moves:
         committed = await client.committed(group, move.topic, move.partition)
         if committed != move.new:

@@ -24,12 +24,12 @@ _LEAVE_SECONDS: Final = 5.0
 
 
 async def commit_offsets(
-    client: Client, group: str, topic: str, offsets: Mapping[int, int]
+    client: Client, group: str, topic: str, offsets: Mapping[int, int], *, is_restored: bool = False
 ) -> None:
     """Join a group that has no members, commit ``offsets`` by partition, and leave.
 
     Unlike a consumer, this accepts a group on a pattern, and an offset beyond the end of the log.
-    The broker records the commit as a reset.
+    The broker records the commit as a reset, and whether it ``is_restored`` from saved offsets.
     """
     membership = Membership(
         client,
@@ -41,7 +41,7 @@ async def commit_offsets(
         on_failure=lambda _error: None,  # the commit fails too
         in_use=(),
     )
-    membership.commit_fields = {RESET_FIELD: "true"}
+    membership.commit_fields = {RESET_FIELD: "restore" if is_restored else "true"}
     subscription = Subscription(client, topic, group, until_end=False)
     committer = Committer(subscription, membership, states={}, interval=None)
     try:
@@ -94,7 +94,7 @@ async def _advance_group(
         if status.members:
             return "it has members" if any(current[it] < offsets[it] for it in offsets) else None
         if pending := {it: offset for it, offset in offsets.items() if current[it] <= offset}:
-            await commit_offsets(client, group, topic, pending)
+            await commit_offsets(client, group, topic, pending, is_restored=True)
     except PermissionDenied as error:
         return f"this client may not commit them: {error.message}"
     return None

@@ -63,7 +63,8 @@ MAX_HANDOVER_MS: Final = 2**31 - 1
 #: The response repeats the field. Upstream Cursus ignores it.
 START_FIELD: Final = "start"
 #: With ``reset=true``, a ``BATCH_COMMIT`` is an operator's, and the broker records it in the
-#: history of operations. Upstream Cursus ignores the field.
+#: history of operations. ``reset=restore`` adds that the offsets are saved ones, and so skip
+#: nothing. Upstream Cursus ignores the field.
 RESET_FIELD: Final = "reset"
 #: In ``READ_STREAM``, ``page_events`` replaces ``max_events``, so that one request suits both
 #: brokers: upstream Cursus ignores the former, and refuses a high number in the latter.

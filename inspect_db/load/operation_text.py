@@ -34,7 +34,8 @@ def describe_operation(operation: Operation) -> str:
             offsets = (f"{_show(offset)} in partition {_show(it)}" for it, offset in old.items())
             return f"Deleted the group{_list(', which stood at ', offsets)}."
         case "offsets_reset" | "group_moved":
-            return f"Moved{_list(' ', (f'partition {it}' for it in changes)) or ' offsets'}."
+            verb = "Restored saved offsets, which moved" if details.get("restored") else "Moved"
+            return f"{verb}{_list(' ', (f'partition {it}' for it in changes)) or ' offsets'}."
         case "repair":
             files = details.get("files")
             paths = _list("", map(_show, files)) if isinstance(files, list) else ""

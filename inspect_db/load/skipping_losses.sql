@@ -60,5 +60,12 @@ where (o.group_name, o.topic, o.epoch_before, o.epoch_after)
       where (r.group_name, r.topic, r.epoch_before, r.epoch_after)
           = (+o.group_name, +o.topic, +o.epoch_before, +o.epoch_after)
   ), coalesce(l.lasted_until, '') < l.came_back)
+  -- A restore has put the records back together with the offset.
+  and not exists (
+      select 1 from operations as r
+      where (r.group_name, +r.topic, r.epoch) = (o.group_name, o.topic, o.epoch_after)
+        and json_extract(r.details, '$.restored') and r.at >= o.committed_after
+        and json_extract(r.new_values, '$.' || o.partition) = o.offset_after
+  )
   -- Small offsets are often equal by chance, so they count only if the other partitions agree.
   and (l.all_equal or o.offset_after >= 10)

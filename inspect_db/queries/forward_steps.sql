@@ -165,6 +165,7 @@ select topic, partition, first_offset, last_offset, offsets, kind, committed_at,
         select 1 from operations as o
         where (o.group_name, o.revision, +o.topic, o.epoch) = (:group, d.revision, d.topic, d.epoch)
           and +o.kind = 'offsets_reset' and o.at >= d.committed_at
+          and json_extract(o.details, '$.restored') is null
           and json_extract(o.new_values, '$.' || d.partition) - 1 = d.last_offset
     ) as reset
 from described as d

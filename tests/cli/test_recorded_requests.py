@@ -4,6 +4,11 @@ import json
 
 import pytest
 from server.running import RunningBroker
+from support.repairs import open_storage, send
+
+import inspect_db
+from cursus.backup.staging import back_up
+from inspect_db.cli.program import run
 
 
 def read_lines(log_dir):
@@ -62,3 +67,37 @@ def test_offset_reset_is_recorded_and_a_consumer_is_not(tmp_path, broker, cursus
         ("offsets_reset", "mail", {"0": 2}, {"0": 3}, {"address": "127.0.0.1"}),
         ("offsets_reset", "mail-again", {"0": None}, {"0": 0}, {"address": "127.0.0.1"}),
     ]
+
+
+@pytest.mark.slow
+def test_a_restored_position_skips_nothing(tmp_path, monkeypatch, cursus):
+    monkeypatch.chdir(tmp_path)
+    with open_storage() as storage:
+        storage.create_topic("orders", {"partitions": 1})
+        storage.register_group("mail", "orders", 1)
+        send(storage, range(8))
+        storage.commit_offsets("mail", "orders", {0: 5})
+    back_up("log", "backup")
+    with open_storage() as storage:
+        storage.delete_topic("orders")
+    assert not run(["salvage", "backup", "--topic=orders", "-o", "saved"])
+    with RunningBroker(tmp_path / "log") as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        assert not cursus("restore", "saved", "--execute").status
+        assert not cursus("offset", "reset", "mail", "--to", "7", "--execute").status
+    inspect_db.build("log", "a.db", jobs=1)
+    with inspect_db.open("a.db") as database:
+        described = database.sql("select description from operations where group_name = 'mail'")
+        assert [it["description"] for it in described.dicts()] == [
+            "Restored saved offsets, which moved partition 0 from none to 5.",
+            "Moved partition 0 from 5 to 7.",
+        ]
+        assert [it["possibly_skipped"] for it in database.query("offset_losses").dicts()] == [None]
+        missed = database.query("never_received", group="mail").dicts()
+        assert [(it["first_offset"], it["last_offset"]) for it in missed if it["offsets"]] == [
+            (5, 6)
+        ]
+        steps = database.query("forward_steps", group="mail").dicts()
+        assert {(it["last_offset"], it["reset"]) for it in steps} == {(4, 0), (6, 1)}
+        passed = database.sql("select kind from passed_records where record_offset = 4").dicts()
+        assert [it["kind"] == "reset" for it in passed] == [False]

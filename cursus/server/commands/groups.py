@@ -473,7 +473,7 @@ def batch_commit(call: Call) -> Outcome:
         offsets = parse_offsets(text)
     except WireError as error:
         raise refuse("invalid_batch_commit_entry", reason=error.message) from error
-    if call.get(RESET_FIELD) == "true":
+    if call.get(RESET_FIELD) in ("true", "restore"):
         return _reset_offsets(call, group_name, topic, offsets, member, generation)
     with _REFUSE_IF_FENCED:
         call.services.members.require_committer(group_name, member, generation, offsets)
@@ -485,11 +485,12 @@ async def _reset_offsets(
 ) -> Response:
     """Commit an operator's offsets. The group can change until the storage gets to them."""
     services, by = call.services, call.session.actor
+    is_restored = call.get(RESET_FIELD) == "restore"
     check = partial(services.members.require_committer, group, member, generation, offsets)
     try:
         with _REFUSE_IF_FENCED:
             await services.storage.lifecycle.reset_offsets(
-                group, topic, offsets, by=by, check=check
+                group, topic, offsets, by=by, is_restored=is_restored, check=check
             )
     except (StoreError, FormatError) as error:
         return _commit_error(error)

@@ -26,6 +26,7 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import recognise
 from cursus.evidence.live_copy import NAME_IN_SERIES, read_update_time
 from cursus.evidence.refusal import format_losses, read_losses
+from cursus.evidence.restores import read_restores
 from cursus.formats import timestamps
 from cursus.host.access import Account
 from cursus.host.mounts import archive_warning
@@ -117,8 +118,20 @@ def _describe_failure(copy: LiveCopy, error: BackupError) -> Iterator[str]:
     yield f"error: the copy was not updated: {error}"
     if isinstance(error, DamagedMarkersError):
         yield from _advise_on_markers(copy, error.markers)
+    elif isinstance(error, RefusedError) and _was_replaced(copy):
+        yield (
+            "A backup or a recovery was installed after the last update, so begin a new copy in an "
+            "empty directory. Keep this one until then, and for as long as you may need what was "
+            "undone."
+        )
     elif isinstance(error, RefusedError):
         yield from _advise_on_refusal(copy.log_dir, copy.path)
+
+
+def _was_replaced(copy: LiveCopy) -> bool:
+    """A copy can follow a rebuild, but no other installation."""
+    unseen = read_restores(copy.log_dir) - read_restores(str(copy.backup))
+    return bool(_format_update_time(copy.path)) and any(it.kind != "rebuild" for it in unseen)
 
 
 def _advise_on_markers(copy: LiveCopy, markers: Sequence[str]) -> Iterator[str]:

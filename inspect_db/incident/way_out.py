@@ -144,7 +144,7 @@ SUGGEST_BACKUP: Final = PlannedStep(
 ).with_notes(
     "after",
     "If you have one, run `inspect-db verdict` again with `--fill-from BACKUP` before you "
-    "continue.",
+    "continue. With `--config`, the setting `backup_series_dir` names your backups and live copy.",
 )
 STOPS_AT_A_LOSS: Final = (
     "If anything would be lost, the command changes nothing, lists the loss, and says how to go on."

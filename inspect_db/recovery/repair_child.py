@@ -44,7 +44,7 @@ from inspect_db.failure import Failure
 from inspect_db.incident.assess import assess
 from inspect_db.incident.offers import select_staying_out
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.salvage.backups.choice import choose_copies, describe_choice
+from inspect_db.salvage.backups.choice import choose_copies, describe_choices
 from inspect_db.salvage.backups.copies import keep_backups_open
 from inspect_db.sources.file_types import is_archive
 lazy from inspect_db.recovery import result, run, summary
@@ -231,9 +231,7 @@ def _choose_sources(question: Question) -> tuple[list[str], list[str]]:
             notes.append(f"{series} {state}, so no record comes from there")
     if question.same_topics and not paths:
         raise Failure("--same-topic needs --from, or configured backups")
-    for path in paths:
-        notes += describe_choice(path, choose_copies(path, question.log_dir))
-    return paths, notes
+    return paths, [*notes, *describe_choices(paths, question.log_dir)]
 
 
 def _format_offers(offers: Sequence[Offer]) -> list[str]:

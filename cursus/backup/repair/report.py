@@ -86,6 +86,8 @@ def ask_for_consent(request: Request, decision: Decision, plan: Iterable[str]) -
     """Yield the operator's choices, below the list of losses."""
     yield from plan
     yield "Nothing was changed. If you have another copy, add it with --from."
+    if not (request.series or request.no_backups):
+        yield "With --config, the setting backup_series_dir names your backups and live copy."
     stop = "stop the broker, and " if decision.plan.in_use else ""
     yield f"To accept the loss, {stop}run: {request.format_command(accept_loss=True)}"
 

@@ -74,8 +74,24 @@ def _require_access(folder: str) -> None:
         os.stat(os.path.join(folder, layout.MANIFEST))
 
 
-def describe_choice(path: str, choice: Choice) -> Iterator[str]:
-    """Yield a sentence without its full stop for what is used of a path, and for what is not."""
+def describe_choices(paths: Sequence[str], log_dir: str) -> Iterator[str]:
+    """Yield a sentence without its full stop for what is used of each path, and for what is not."""
+    undone: dict[str, Copy] = {}
+    for path in paths:
+        choice = choose_copies(path, log_dir)
+        yield from _describe_choice(os.path.abspath(path), choice)
+        # The configured series can have a copy that the user has named too.
+        undone |= {_identify(it.path): it for it in choice.undone}
+    if undone:
+        newest = max(undone.values(), key=lambda it: it.time)
+        count = format_quantity(len(undone), "copy", "copies")
+        yield (
+            f"leaving out {count} that a recorded restore or recovery has undone. "
+            f"`inspect-db salvage {quote(newest.path)} -o DIR` saves the newest"
+        )
+
+
+def _describe_choice(path: str, choice: Choice) -> Iterator[str]:
     if len(choice.first) == 1 and choice.first[0].path == path:
         return  # the user has named exactly this copy
     names = [
@@ -88,12 +104,6 @@ def describe_choice(path: str, choice: Choice) -> Iterator[str]:
         yield f"using the copies in {path}: {', '.join(names)}"
     else:
         yield f"{path} has no usable backup, so nothing is compared with it"
-    if choice.undone:
-        count = format_quantity(len(choice.undone), "copy", "copies")
-        yield (
-            f"leaving out {count} that a recorded restore or recovery has undone. "
-            f"`inspect-db salvage {quote(choice.undone[0].path)} -o DIR` saves the newest"
-        )
     live = os.path.join(path, live_copy.NAME_IN_SERIES)
     if os.path.lexists(live) and not any(it.is_live for it in (*choice.first, *choice.undone)):
         yield f"the live copy {live} is not used: it is missing, or has no finished update"

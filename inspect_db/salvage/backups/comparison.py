@@ -37,7 +37,7 @@ from cursus.catalogue import Trait, codes_with
 from cursus.catalogue.findings import Finding
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.evidence.restores import read_listed_history, read_restores
-from cursus.formats import timestamps
+from cursus.formats import history, timestamps
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import restore_history
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
@@ -562,6 +562,19 @@ class Comparison:
         return bool(theirs) and all(
             ours.epochs.get(it.name, 0) > it.epoch and ours.has_ended(it) for it in theirs
         )
+
+    @cached_property
+    def recorded_deletions(self) -> set[str]:
+        """The topics whose deletion only the directory's history has. Use this only for wording."""
+        ours, theirs = (
+            {
+                (it.topic, it.at)
+                for _, it in history.decode(read_listed_history(evidence))
+                if it.kind == "topic_deleted" and it.topic
+            }
+            for evidence in (self.evidence, self.backup.evidence)
+        )
+        return {topic for topic, _ in ours - theirs}
 
     def _find_comparable_groups(self, topic: str) -> list[GroupState]:
         """The groups of the topic in the backup, if the directory shows their fate."""

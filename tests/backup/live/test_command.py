@@ -333,3 +333,15 @@ def test_a_copy_that_cannot_be_read_only_gives_a_warning(tmp_path, monkeypatch, 
     if "mkfifo" in script:
         (tmp_path / "live/refusal.json").write_text("{}")  # ends the thread
     assert warning in lines[0] if warning else not lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["before", "live"])
+def test_after_a_restore_the_advice_is_a_new_copy(shop, source):
+    shop.run(f"cursus backup --log-dir logs -o before; {UPDATE} live")
+    shop.stop()
+    shop.run(f"cursus replace --log-dir logs --with {source} --archive old --execute")
+    shop.start()
+    advice = " ".join(shop.run(f"{UPDATE} live", allowed=(1,)).split())
+    assert "so begin a new copy in an empty directory" in advice
+    assert "cursus repair" not in advice

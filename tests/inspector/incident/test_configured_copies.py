@@ -239,6 +239,36 @@ def test_a_series_without_backups_is_named_and_an_unreadable_one_refused(inspect
 # -- deliberate changes --------------------------------------------------------------------
 
 
+def test_an_undone_copy_with_two_names_has_one_note(inspect):
+    older = add_night(1, source="old")
+    add_live_copy()
+    os.rename("series/live", "live")
+    os.symlink("../live", "series/live")
+    assert replace_with(older)[0] == 0
+    notes = inspect(f"verdict {CONFIGURED} --fill-from live")[2]
+    said = repair("--log-dir log --config broker.json --from live")[1]
+    assert [it.count("leaving out 1 copy") for it in (notes, said)] == [1, 1]
+
+
+def test_a_loss_without_configured_copies_names_the_setting(inspect):
+    change(ACTIVE, 25)
+    assert "backup_series_dir" in inspect("verdict log")[1]
+    assert "backup_series_dir" in repair("--log-dir log")[1]
+    assert "backup_series_dir" not in repair("--log-dir log --config broker.json")[1]
+
+
+@pytest.mark.parametrize(("is_recorded", "doubt"), [(True, ""), (False, "probably ")])
+def test_a_recorded_deletion_changes_only_the_words(inspect, is_recorded, doubt):
+    with open_storage() as storage:
+        storage.delete_topic("orders")
+        storage.create_topic("orders", {"partitions": 1})
+    if not is_recorded:
+        os.remove("log/restores+history.jsonl")
+    status, output, _ = inspect("verdict log --fill-from fresh")
+    assert status == 0
+    assert f'"orders", {doubt}from before a deletion of the topic' in " ".join(output.split())
+
+
 def test_a_deliberate_restore_of_an_older_backup_is_clean(judge):
     older, _ = add_night(1, source="old"), add_night(2)
     add_live_copy()

@@ -12,7 +12,9 @@ from inspect_db.pages import (
     fetch_one,
     read_if_available,
 )
-from inspect_db.values import SqlName, from_name
+from inspect_db.schema.coverage import select_if_covered
+from inspect_db.sql.commit_history import read_resets
+from inspect_db.values import SqlName, from_name, to_sql_name, to_sql_number
 
 _RESTORE_KINDS: Final = ("restore", "rebuild", "recovery")
 _RESTORE: Final = f"kind in {_RESTORE_KINDS}"
@@ -31,6 +33,19 @@ select * from operations where position in (
 _RESTORE_OF_LINE: Final = """
 select kind, went_back_to, source, archive from restores
 where position <= ? and restored_at = ? order by position desc limit 1
+"""
+#: The last operation that has decided which record has an offset, or what its bytes are.
+_LAST_OF_OFFSET: Final = """
+select position, kind from operations
+where kind = 'recovery' or topic = ?1 and (
+    kind in ('topic_created', 'topic_truncated', 'topic_deleted')
+    or kind in ('records_kept', 'repair') and partition = ?2 and exists (
+        select 1 from json_each(details, '$.offsets') as span
+        where ?3 between json_extract(details, span.fullkey || '[0]')
+            and json_extract(details, span.fullkey || '[1]')
+    )
+)
+order by position desc limit 1
 """
 _KNOWN_SPAN: Final = """
 select (select at from operations order by position limit 1) as since,
@@ -76,6 +91,27 @@ def read_operation(connection: SqlConnection, position: int) -> JsonObject:
     """Return the operation at a position of the history."""
     (row,) = fetch_all(connection, "select * from operations where position = ?", (position,))
     return _decode(connection, row)
+
+
+def mark_resets(connection: SqlConnection, group: SqlName, epoch: JsonObject) -> None:
+    """Add ``reset`` to each of the ``revisions`` of an epoch."""
+    number, revisions = to_sql_number(epoch["epoch"]), epoch["revisions"]
+    topics = {it["topic"] for it in revisions}
+    resets = {it: read_resets(connection, group, to_sql_name(it), number) for it in topics}
+    for item in revisions:
+        item["reset"] = item["revision"] in resets[item["topic"]]
+
+
+def find_keeping(connection: SqlConnection, record: JsonObject) -> JsonObject | None:
+    """Return the operation that has kept a record although it had changed, if one is recorded."""
+    offset = record["record_offset"]
+    if offset is None or (record["state"], record["checksum_state"]) != ("live", "unchecked"):
+        return None
+    key = to_sql_name(record["topic"]), record["partition"], to_sql_number(offset)
+    for position, kind in select_if_covered(connection, _LAST_OF_OFFSET, key):
+        if kind == "records_kept":
+            return read_operation(connection, position)
+    return None
 
 
 def describe_restore(connection: SqlConnection, time: SqlName) -> JsonObject | None:

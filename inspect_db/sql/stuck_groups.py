@@ -17,7 +17,7 @@ may have no time. So one of these kinds of ``evidence`` is needed. The first is 
 
 Weak evidence does not *stand out*. That is true of ``uneven``, which a burst explains as well, and
 of any stall in a group that is *catching up*: our client works through what it has fetched from one
-partition before it turns to the next.
+partition before it turns to the next. A recorded reset is no such work.
 
 Time is measured up to the store's last event, and without the time that a restore has undone. An
 outage in which no group committed does not make a wait stand out.
@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple
 from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_duration, format_quantity
 from inspect_db.schema import SqlConnection
-from inspect_db.sql.commit_history import Commit, History, parse_seconds
+from inspect_db.sql.commit_history import Commit, History, parse_seconds, read_resets
 from inspect_db.sql.commit_pace import COMMIT_INTERVAL, Pace, Period, find_pause_at, measure_pace
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event
@@ -334,7 +334,10 @@ class _Judge:
     def _is_catching_up(self, stalled: Position, witness: Witness | None) -> bool:
         """Was the group's last commit part of the work on a backlog in another partition?"""
         rows = self._connection.execute(_MOVING_PARTITIONS, stalled[:3]).fetchall()
+        resets = read_resets(self._connection, stalled.group, stalled.topic, stalled.epoch)
         for partition, unread, revision in rows:
+            if revision in resets:
+                return False
             history = History(
                 self._connection, stalled.group, stalled.topic, stalled.epoch, partition
             )
@@ -370,7 +373,11 @@ class _Judge:
         history = History(
             self._connection, position.group, position.topic, position.epoch, partition
         )
-        return measure_pace(history, int(position.revision), parse_seconds(position.registered_at))
+        resets = read_resets(self._connection, position.group, position.topic, position.epoch)
+        revision = int(position.revision)
+        while revision in resets:  # these show nothing of the pace of a consumer
+            revision -= 1
+        return measure_pace(history, revision, parse_seconds(position.registered_at))
 
     def _find_witness(self, position: Position, next_record: int) -> Witness | None:
         """Find the earliest commit of another group that has passed the offset ``next_record``."""

@@ -11,6 +11,7 @@ from inspect_db.datasette.responses import (
 )
 from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.datasette.views.topics import no_partition_error, parse_topic_partition
+from inspect_db.pages import operations
 from inspect_db.pages.consumers import delays
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
@@ -111,6 +112,8 @@ def show_record(page: Page) -> Any:
     if document and document["record"]:
         note = single_record.describe_earlier_use(page.connection, document["record"])
         document["notes"] = [note] if note else []
+        if "operations" in page.viewable_tables:
+            document["kept"] = operations.find_keeping(page.connection, document["record"])
     gap = lost = missing_commits = None
     may_view = set(delays.TABLES).issubset(page.viewable_tables)
     if document and (record := document["record"]) and may_view:

@@ -35,6 +35,7 @@ TABLES: Final = (
     "group_lives",
     "transactions",
     "build",
+    "operations",
     *restores.TABLES,
 )
 _OVERVIEW_ROWS: Final = 3

@@ -40,7 +40,7 @@ from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql.functions import as_json, with_counted_offset
 from inspect_db.sql.restores import describe_restores, list_restores
 from inspect_db.sql.scope import Scope
-from inspect_db.values import name_bytes
+from inspect_db.values import name_bytes, to_sql_name, to_sql_number
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256
@@ -187,7 +187,7 @@ def _describe_consumer_record(
 
 def describe_earlier_use(connection: SqlConnection, record: JsonObject) -> str | None:
     """The note on a record whose offset a restore may have freed, or ``None``."""
-    written = record["appended_at"]
+    written = record["appended_at"] or _find_later_time(connection, record)
     restores = [
         it
         for it in list_restores(connection, Scope(until=written))
@@ -197,6 +197,19 @@ def describe_earlier_use(connection: SqlConnection, record: JsonObject) -> str |
     ]
     note = describe_restores(restores)
     return note and f"this offset may have belonged to another record before, because {note}"
+
+
+def _find_later_time(connection: SqlConnection, record: JsonObject) -> str | None:
+    """A record without a time was written before those that follow it in its log."""
+    if record["record_offset"] is None or record["state"] != "live":
+        return None
+    rows = connection.execute(
+        "select appended_at from records where (topic, partition, state) = (?1, ?2, 'live') "
+        f"and record_offset between ?3 and ?3 + {LIST_LIMIT} and appended_at is not null "
+        "order by record_offset limit 1",
+        (to_sql_name(record["topic"]), record["partition"], to_sql_number(record["record_offset"])),
+    ).fetchall()
+    return rows[0][0] if rows else None
 
 
 # -- neighbours ----------------------------------------------------------------------------

@@ -6,19 +6,23 @@ import re
 import pytest
 from support import browse_help
 from support.browse_help import Site
-from support.operated_stores import RESTORE, line, write_operated_store
+from support.operated_stores import OLD_RESTORE, RESTORE, line, write_operated_store
 from support.restored_stores import HOUR, HourlyStore
 from support.timed_stores import TimedStore
 
 import inspect_db
 from cursus import layout
+from cursus.backup.keep_records import keep_records
 from cursus.formats.history import Actor
+from cursus.storage.disk.durable import Durable
 
 pytestmark = pytest.mark.slow
 HOME = "/-/cursus/a"
 RESTORE_PAGE = "/restore/2026-09-08T14~3A00~3A00~2E000000000Z"
 CHANGE = "8 Sep 2026, 10:00:00 Topic changed 10.0.0.9 (not logged in)"
 DELETION = "8 Sep 2026, 11:00:00 Topic deleted ada (from 10.0.0.7)"
+BOB = "bob as root (Unix account)"
+UNDONE = "the records and commits after 8 Sep 2026, 12:00:00 , and the operations after the backup"
 
 
 def build(folder, more_lines=b""):
@@ -49,9 +53,11 @@ def site(database):
         ("/topics?q=CAR", f"{DELETION} carts"),
         ("/group/mail", f"{DELETION} carts"),
         ("/group/billing", "ada (from 10.0.0.7) orders partition 1: no commit → 6"),
-        ("/group/billing", "Group moved bob as root orders partition 0: 1,006 → 4 (-1,002)"),
+        ("/group/billing", f"Group moved {BOB} orders partition 0: 1,006 → 4 (-1,002)"),
         ("/timeline", "Topic changed orders retention_hours: 168 → 1 by 10.0.0.9 (not logged in)"),
-        (RESTORE_PAGE, "Who bob as root Source /backups/<b> Archive /archive Undone everything"),
+        (RESTORE_PAGE, f"Who {BOB} Source /backups/<b> Archive /archive Undone {UNDONE}"),
+        ("", f"Undid {UNDONE}."),
+        ("", "Repaired root (Unix account) orders"),
         (RESTORE_PAGE, "orders billing partition 0: 1,006 → 4 (-1,002)"),
         (RESTORE_PAGE.replace("14~3A00", "08~3A30"), "moved Unknown: this was not recorded."),
     ],
@@ -161,6 +167,76 @@ def test_a_group_names_a_recorded_truncation_and_reset_without_doubt(tmp_path):
     text = read_text(Site({"a": tmp_path / "a.db"}).page(f"{HOME}/group/billing"))
     assert "group deleted by a truncation of the topic" in text
     assert re.search("3 to 52 50 .* a recorded reset", text)
+
+
+@pytest.mark.parametrize("resets", [[{0: 1}, {0: 2}], [{0: 1, 1: 1}, {0: 2}]])
+def test_a_reset_is_no_work_on_a_backlog(tmp_path, resets):
+    store = HourlyStore(tmp_path / "log")
+    with store.running() as storage:
+        store.work(range(1, 4), "billing")
+        storage.register_group("replay", "orders", 2)
+        for hours, offsets in zip((range(4, 10), range(10, 30)), resets, strict=True):
+            store.work(hours, "billing")
+            storage.reset_offsets("replay", "orders", offsets)
+    inspect_db.build(store.log_dir, tmp_path / "a.db", jobs=1)
+    site = Site({"a": tmp_path / "a.db"})
+    assert "look stuck stalled partition replay has not moved" in read_text(
+        site.page(f"{HOME}/groups")
+    )
+    text = read_text(site.page(f"{HOME}/group/replay"))
+    assert "working through a backlog" not in text
+    assert "9 Sep 2026, 13:00:00 reset current" in text
+    assert "reset current" not in read_text(site.page(f"{HOME}/group/billing"))
+
+
+@pytest.mark.parametrize(
+    ("later", "is_kept"),
+    [
+        (b"", True),
+        (line(9, "repair", "orders", partition=0, details={"offsets": [[2, 3], "odd"]}), True),
+        (line(9, "repair", "orders", partition=0, details={"offsets": [[0, 1]]}), False),
+        (line(9, "topic_truncated", "orders"), False),
+        (OLD_RESTORE, False),
+    ],
+    ids=["kept", "other repair", "put back", "truncated", "recovery"],
+)
+def test_a_kept_record_says_that_it_has_changed(tmp_path, later, is_kept):
+    store = HourlyStore(tmp_path / "log")
+    with store.running():
+        for hour in (1, 2, 3, 7, 8):
+            store.write(hour * HOUR)
+    store.record_restores((4, 6))
+    (log,) = store.log_dir.glob("orders/partition_0_*.log")
+    log.write_bytes(log.read_bytes().replace(b"7200-0", b"7200-!").replace(b"25200-0", b"25200-!"))
+    assert keep_records(Durable(), str(store.log_dir), "orders", 0, [range(5)]) == 2
+    with (store.log_dir / layout.RESTORE_HISTORY).open("ab") as history:
+        history.write(later)
+    inspect_db.build(store.log_dir, tmp_path / "a.db", jobs=1)
+    site = Site({"a": tmp_path / "a.db"})
+    before, intact, after = (
+        read_text(site.page(site.get(f"{HOME}/topic/orders/0/offset/{it}").headers["location"]))
+        for it in (1, 2, 3)
+    )
+    kept = r"The record has changed since it was written.* kept on .* by .* \(Unix account\)"
+    assert (bool(re.search(kept, before)), "None was compared" in before) == (is_kept, not is_kept)
+    assert "The record is as it was written" in intact
+    assert ["may have belonged" in it for it in (before, after)] == [False, True]
+
+
+def test_a_reset_from_before_a_recovery_says_nothing_about_later_commits(tmp_path):
+    store = HourlyStore(tmp_path / "log")
+    with store.running():
+        store.work([1, 2], "billing", partitions=1)
+    commit = {"group": "billing", "epoch": 1, "revision": 2, "old": {"0": 1}, "new": {"0": 2}}
+    lines = line(0, "offsets_reset", "orders", **commit) + OLD_RESTORE
+    (store.log_dir / layout.RESTORE_HISTORY).write_bytes(lines)
+    inspect_db.build(store.log_dir, tmp_path / "a.db", jobs=1)
+    assert "reset current" not in read_text(
+        Site({"a": tmp_path / "a.db"}).page(f"{HOME}/group/billing")
+    )
+    with inspect_db.open(tmp_path / "a.db") as database:
+        passed = database.sql("select kind from passed_records").dicts()
+        assert [it["kind"] for it in passed] == ["commit", "commit"]
 
 
 def test_odd_names_and_values_stay_text(tmp_path):

@@ -16,7 +16,7 @@ _COMMANDS_BY_PROGRAM: Final = {
     "cursus": "aggregate backup consume group keep-record offset perf ping produce repair "
     "replace restore topic txn",
     "inspect-db": "bootstrap-check bootstrap-plan build diff digest dump export findings fixture "
-    "fleet inventory metadata migrate queries query recover salvage shell verdict watch",
+    "fleet inventory metadata migrate queries query recover report salvage shell verdict watch",
     "cursus-storage": "consumer-metadata links manifest orphan",
 }
 _SEE_LAG: Final = "To see the lag of all groups of a running broker, run `cursus offset get`."

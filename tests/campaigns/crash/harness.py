@@ -514,7 +514,10 @@ def _without_undeclared_partitions(tree: Tree) -> Tree:
 
 
 def _archived(tree: Tree, topic: str) -> Tree:
-    """Return the tree after ``cursus-storage orphan archive`` has run on a real copy of it."""
+    """Return the tree after ``cursus-storage orphan archive`` has run on a real copy of it.
+
+    The command must add one line to the history, which the result lacks.
+    """
     with tempfile.TemporaryDirectory(prefix="cursus-crash-") as folder:
         log_dir = Path(folder, "log_dir")
         log_dir.mkdir()
@@ -523,7 +526,11 @@ def _archived(tree: Tree, topic: str) -> Tree:
         with redirect_stdout(TextIOWrapper(BytesIO())):
             code = storage_cli.main([*words, "--archive-dir", str(Path(folder, "archive"))])
         assert code == 0, f"the archive of {topic} failed"
-        return read_tree(log_dir)
+        result = read_tree(log_dir)
+    before, after = tree.get(layout.RESTORE_HISTORY), result.pop(layout.RESTORE_HISTORY)
+    (line,) = after.data.removeprefix(before.data if before else b"").strip().splitlines()
+    assert b'"kind":"orphan_archived"' in line
+    return result | ({layout.RESTORE_HISTORY: before} if before else {})
 
 
 def write_tree(tree: Tree, log_dir: Path) -> None:

@@ -41,6 +41,7 @@ Limits, and why they are there:
 
 import hashlib
 import random
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, reduce
@@ -52,6 +53,7 @@ from campaigns.crash.tails import hides_zeros
 from cursus import layout
 from cursus.formats.history import RESTORE_LINE
 
+_OFFLINE_LINE: Final = re.compile(RESTORE_LINE.pattern + rb'|"kind":"repair"')
 #: Pending operations of one file of which every prefix is tried.
 LONG: Final = 8
 #: Pending name operations of one directory whose subsets are all tried.
@@ -418,11 +420,11 @@ def list_contents(tree: Tree) -> Contents:
 
 
 def omit_optional(tree: Tree) -> Tree:
-    """Keep only a history that lists a restore, because commands read those lines."""
+    """Keep only a history that lists a restore or a repair, whose tests check those lines."""
     return {
         path: leaf
         for path, leaf in tree.items()
-        if not is_optional(path) or (is_history(path) and leaf and RESTORE_LINE.search(leaf.data))
+        if not is_optional(path) or (is_history(path) and leaf and _OFFLINE_LINE.search(leaf.data))
     }
 
 

@@ -21,8 +21,12 @@ def has_only_damaged_logs(files: Files, undamaged: Files) -> bool:
 
 
 def list_differing_files(found: Files, expected: Files) -> list[str]:
-    """A command creates the lock file if the directory has none."""
+    """A repair creates the lock file if the directory has none, and adds lines to the history."""
     names = (found | expected).keys() - {layout.LOG_DIR_LOCK}
+    before, after = (it.get(layout.RESTORE_HISTORY, (b"", 0))[0] for it in (expected, found))
+    added = after.removeprefix(before).splitlines()
+    if after.startswith(before) and all(b'"kind":"repair"' in line for line in added):
+        names -= {layout.RESTORE_HISTORY}
     return sorted(name for name in names if found.get(name) != expected.get(name))
 
 

@@ -46,7 +46,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue.findings import FormatError
@@ -539,7 +539,8 @@ _BEFORE_TOPICS: Final = _HEAD + b"[\n"
 _AFTER_TOPICS: Final = b"\n  ]" + _TAIL
 
 
-class _EncodedTopic(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _EncodedTopic:
     definition: TopicDefinition
     data: bytes
 
@@ -557,7 +558,7 @@ class ManifestEncoder:
         """Encode definitions, which are given by name."""
         entries = self._entries
         for name, definition in definitions.items():
-            if name not in entries or entries[name].definition is not definition:
+            if (entry := entries.get(name)) is None or entry.definition is not definition:
                 data = encode([definition])[len(_BEFORE_TOPICS) : -len(_AFTER_TOPICS)]
                 entries[name] = _EncodedTopic(definition, data)
         if len(entries) > len(definitions):  # some topics were deleted

@@ -67,6 +67,7 @@ def history(tmp_path_factory):
             key, version = (b"a", b"b")[number % 2], number // 2 + 1
             event = Record(key=key, payload=b"e", event_type=b"E", aggregate_version=version)
             storage.append_event("carts", 0, event)
+        time.sleep(0.025)  # only a manifest that is older by a tick proves the epoch of a commit
         work(storage, 0, 20)
     copy(root / "new", root / "old")
     with BlockingRuntime.start(str(root / "new")) as runtime:

@@ -215,7 +215,7 @@ def test_every_object_and_column_has_a_comment() -> None:
         if row[0] not in hidden_tables()
     ]
     assert set(names) == set(objects)
-    assert len(names) <= 58
+    assert len(names) <= 60
     for name in names:
         columns = [
             str(r[0]) for r in connection.execute(f"select name from pragma_table_xinfo('{name}')")

@@ -129,10 +129,10 @@ def test_a_rerun_commits_the_rest_and_leaves_running_groups_alone(
 ):
     commit_offsets = commits.commit_offsets
 
-    async def fail_for_watch(connection, group, *more):
+    async def fail_for_watch(connection, group, *more, **options):
         if group == "watch":
             raise restore.RestoreError("the connection is lost")
-        await commit_offsets(connection, group, *more)
+        await commit_offsets(connection, group, *more, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(commits, "commit_offsets", fail_for_watch)

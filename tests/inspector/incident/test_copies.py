@@ -462,7 +462,7 @@ def test_the_end_of_all_its_groups_shows_that_a_lost_topic_was_deleted(logs, bac
     shutil.rmtree(logs / "rides")
     assert save(logs, backup)[1] == ([] if deleted == "topic" else RIDES[:20])
     offers = " ".join(item["text"] for item in verdict_document(logs, backup)["offers"])
-    assert ("probably from before a deletion" in offers) == (deleted == "topic")
+    assert (", from before a deletion of the topic" in offers) == (deleted == "topic")
 
 
 def test_a_directory_from_before_a_truncation_is_behind_its_copy(logs, tmp_path):

@@ -96,7 +96,8 @@ def test_a_full_history_is_replaced_atomically(tmp_path, writer, monkeypatch):
     writer.append(DELETION)
     kinds = [it.kind for _, it in history.decode((tmp_path / NAME).read_bytes())]
     assert kinds == ["forgotten", *["topic_created"] * 2, "topic_deleted"]
-    assert watch.unsynced_before("rename", NAME) == {"."}
+    # The directory looks unchanged if the new file gets the inode of the leftover.
+    assert watch.unsynced_before("rename", NAME) - {"."} == set()
     assert (watch.unsynced(), os.listdir(tmp_path)) == (set(), [NAME])
 
 

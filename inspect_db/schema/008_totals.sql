@@ -8,7 +8,8 @@ create table _topic_totals ( -- Sums for each row of `topics`.
     groups integer not null, -- Number of groups that read the topic.
     lag integer, -- The highest lag of these groups in this topic.
     last_activity text, -- The latest change of a segment, or the latest commit of one of these groups.
-    data_records integer -- `records` without transaction markers, if their number is known.
+    data_records integer, -- `records` without transaction markers, if their number is known.
+    was_recreated integer -- 1 if `operations` has a deletion of this declared topic. The note on it needs no permission for that table.
 ) strict, without rowid;
 
 create table _group_totals ( -- Sums for each row of `consumer_groups`.

@@ -300,8 +300,10 @@ class Rules:
         """
         causes: dict[str, Cause] = {}
         old_logs, lost_before = _group_logs(self._old.files), _group_logs(self.lost_files)
-        for key, logs in self._logs.items():
-            (topic, partition), start = key, _read_base(logs[0])
+        # For a running broker, a log still starts at a segment that was deleted under it.
+        counted = _group_logs({*self._source.files, *self._facts.missing_logs})
+        for key in self._logs:
+            (topic, partition), start = key, _read_base(counted[key][0])
             copied = old_logs.get(key, []) if topic in self._continued_topics else []
             bases = [_read_base(it) for it in copied] or [0]
             if topic not in self.topics or start <= bases[0]:

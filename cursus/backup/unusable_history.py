@@ -32,7 +32,7 @@ def exclude_history(directory: Evidence, classified: Ownership) -> bool:
 
 def set_history_aside(disk: Durable, log_dir: str) -> None:
     """Free its name. Only a rename on the same mount can keep what cannot be read."""
-    folders = (os.path.join(log_dir, f"restores+unreadable-{it}") for it in count(1))
+    folders = (os.path.join(log_dir, f"{layout.UNREADABLE_HISTORY_PREFIX}{it}") for it in count(1))
     disk.make_directory(folder := next(it for it in folders if not os.path.lexists(it)))
     path, target = (os.path.join(it, layout.RESTORE_HISTORY) for it in (log_dir, folder))
     disk.rename(path, target)

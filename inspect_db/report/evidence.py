@@ -17,6 +17,7 @@ from cursus.evidence.fs.files import names_in, open_preserving_atime
 from cursus.evidence.fs.hashing import hash_files
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from inspect_db import sources
+from inspect_db.check.judgement import judge
 from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.load.backup_history.backups import list_backups
@@ -102,6 +103,12 @@ class Evidence:
                 build(source, path, options)
             except Failure as error:
                 raise Failure(str(error).replace(_LOG_DIR, self.source.name)) from None
+            judgement = judge(path)
+            if judgement.verdict == "starts_clean" and judgement.holds_nothing:
+                raise Failure(
+                    f"{self.source.name} is empty: it has no manifest and no topics, so a report "
+                    "would show no loss. Check the path, and that its volume is mounted"
+                )
             self._remove_place_and_time(path, built_at)
             with ReportDatabase(path, source) as database:
                 yield database

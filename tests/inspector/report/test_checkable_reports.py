@@ -245,6 +245,14 @@ def test_a_failure_leaves_no_report(report, questions, arguments, expected):
 
 
 @pytest.mark.slow
+def test_an_empty_directory_gets_no_clean_report(report):
+    Path("unmounted").mkdir()
+    code, output = report("unmounted -o a.md")
+    assert (code, Path("a.md").exists()) == (1, False)
+    assert "unmounted is empty: it has no manifest and no topics" in output
+
+
+@pytest.mark.slow
 def test_a_directory_that_a_broker_uses_or_that_changes_is_refused(report, monkeypatch):
     with BlockingRuntime.start("log"):
         assert "a broker is using" in report("log -o a.md")[1]
